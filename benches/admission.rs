@@ -24,7 +24,7 @@ use simd_json::{Buffers, INPUT_PADDING, Node, Tape};
 const LINES: u64 = 256;
 
 /// Tool events with a payload grown to about `bytes`: prose, code with escapes, paths, numbers, nested objects.
-fn lines(bytes: usize) -> Vec<Vec<u8>> {
+fn tool_event_lines(bytes: usize) -> Vec<Vec<u8>> {
     (0..LINES)
         .map(|seq| {
             let mut line = format!(
@@ -55,14 +55,14 @@ fn lines(bytes: usize) -> Vec<Vec<u8>> {
 }
 
 /// The line in `scratch`, with the padding the tape wants behind it.
-fn pad(line: &[u8], scratch: &mut Vec<u8>) {
+fn copy_with_padding(line: &[u8], scratch: &mut Vec<u8>) {
     scratch.clear();
     scratch.extend_from_slice(line);
     scratch.resize(line.len() + INPUT_PADDING, 0);
 }
 
 /// What a tape-based admission would have to find out before any rule: members once each, spans, depth.
-fn spans(tape: &[Node<'_>], base: usize, found: &mut Vec<(usize, usize)>) -> Option<usize> {
+fn collect_member_spans(tape: &[Node<'_>], base: usize, found: &mut Vec<(usize, usize)>) -> Option<usize> {
     let Some(Node::Object { len, .. }) = tape.first() else { return None };
     let mut at = 1;
     for _ in 0..*len {
@@ -96,9 +96,9 @@ fn spans(tape: &[Node<'_>], base: usize, found: &mut Vec<(usize, usize)>) -> Opt
     Some(deepest)
 }
 
-fn admission(criterion: &mut Criterion) {
+fn bench_admission(criterion: &mut Criterion) {
     for bytes in [300, 2 << 10, 16 << 10] {
-        let lines = lines(bytes);
+        let lines = tool_event_lines(bytes);
         let total: usize = lines.iter().map(Vec::len).sum();
         let label = total / lines.len();
         let mut group = criterion.benchmark_group("admission");
@@ -110,7 +110,7 @@ fn admission(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::new("tape", label), |bencher| {
             bencher.iter(|| {
                 for line in &lines {
-                    pad(line, &mut scratch);
+                    copy_with_padding(line, &mut scratch);
                     let mut filled = std::mem::replace(&mut tape, Tape::null()).reset();
                     simd_json::fill_tape_padded(&mut scratch, line.len(), &mut buffers, &mut filled).unwrap();
                     black_box(&filled);
@@ -123,12 +123,12 @@ fn admission(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::new("tape_spans", label), |bencher| {
             bencher.iter(|| {
                 for line in &lines {
-                    pad(line, &mut scratch);
+                    copy_with_padding(line, &mut scratch);
                     let base = scratch.as_ptr() as usize;
                     let mut filled = std::mem::replace(&mut tape, Tape::null()).reset();
                     simd_json::fill_tape_padded(&mut scratch, line.len(), &mut buffers, &mut filled).unwrap();
                     found.clear();
-                    black_box(spans(&filled.0, base, &mut found).unwrap());
+                    black_box(collect_member_spans(&filled.0, base, &mut found).unwrap());
                     black_box(&found);
                     tape = filled.reset();
                 }
@@ -169,5 +169,5 @@ fn admission(criterion: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, admission);
+criterion_group!(benches, bench_admission);
 criterion_main!(benches);

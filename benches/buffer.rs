@@ -30,7 +30,7 @@ fn event(number: u64, scatter: u64) -> NewEvent<'static> {
     }
 }
 
-fn admit(c: &mut Criterion) {
+fn bench_admit(c: &mut Criterion) {
     let mut group = c.benchmark_group("admit");
     group.throughput(Throughput::Elements(1));
     for (name, scatter) in [("in_order", 0), ("out_of_order", 5000)] {
@@ -62,7 +62,7 @@ fn admit(c: &mut Criterion) {
     group.finish();
 }
 
-fn replay(c: &mut Criterion) {
+fn bench_replay(c: &mut Criterion) {
     let (mut pool, mut buffer) = (pool(), SessionBuffer::default());
     for number in 1..=EVENTS_MAX as u64 {
         buffer.admit(&mut pool, &event(number, 5000), EVENTS_MAX).expect("room for the bench");
@@ -87,7 +87,7 @@ fn replay(c: &mut Criterion) {
     group.finish();
 }
 
-fn churn(c: &mut Criterion) {
+fn bench_pool_churn(c: &mut Criterion) {
     let mut group = c.benchmark_group("pool");
     for class in SegmentClass::ALL {
         group.bench_function(format!("churn_{}_kib", class.bytes() >> 10), |b| {
@@ -106,5 +106,5 @@ fn churn(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, admit, replay, churn);
+criterion_group!(benches, bench_admit, bench_replay, bench_pool_churn);
 criterion_main!(benches);

@@ -14,7 +14,7 @@ fn event(kind: &str, data: &str) -> String {
     )
 }
 
-fn captures(bencher: &mut Criterion) {
+fn bench_capture_lowering(bencher: &mut Criterion) {
     let text = "some text that somebody wrote. ".repeat(60);
     let document =
         format!(r#"{{"id":"doc","score":0.91,"content":"{}","content_redacted":"[REDACTED]"}}"#, &text[..400]);
@@ -44,5 +44,5 @@ fn captures(bencher: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, captures);
+criterion_group!(benches, bench_capture_lowering);
 criterion_main!(benches);

@@ -13,11 +13,11 @@ use std::hint::black_box;
 
 const EVENT: &[u8] = br#"{"aep":"0.1","id":"01JX9YB2Z1QK","type":"tool.completed","subject":"Bash","time":"2026-07-03T10:15:03.000Z","source":"aep://host-a/agent/worker/session/s_8f2c","agent":"worker","session":"s_8f2c","run":"r_0042","step":"turn-3","seq":2,"severity":"info","region":"eu-1","data":{"status":"success","duration_ms":120}}"#;
 
-fn filter(text: &str) -> Filter {
+fn parse_filter(text: &str) -> Filter {
     Filter::parse(text.as_bytes(), 2048).expect("a valid filter")
 }
 
-fn matching(bencher: &mut Criterion, event: &Event<'_>) {
+fn bench_matching(bencher: &mut Criterion, event: &Event<'_>) {
     let agents: Vec<String> = (0..1000).map(|n| format!("\"agent-{n}\"")).collect();
     let many = format!(r#"{{"agent":[{},"worker"]}}"#, agents.join(","));
     for (name, text) in [
@@ -26,15 +26,15 @@ fn matching(bencher: &mut Criterion, event: &Event<'_>) {
         ("conjunction", r#"{"type":["tool.*","run.*"],"severity":{"gte":"info"},"agent":"worker","region":"eu-1"}"#),
         ("any of 1001", &many),
     ] {
-        let filter = filter(text);
+        let filter = parse_filter(text);
         assert!(filter.matches(event));
         bencher.bench_function(&format!("match/{name}"), |b| b.iter(|| filter.matches(black_box(event))));
     }
 }
 
-fn candidates(bencher: &mut Criterion, event: &Event<'_>) {
-    type Shape = (&'static str, fn(usize) -> String);
-    let shapes: [Shape; 5] = [
+fn bench_candidate_lookup(bencher: &mut Criterion, event: &Event<'_>) {
+    type FilterTemplate = (&'static str, fn(usize) -> String);
+    let shapes: [FilterTemplate; 5] = [
         ("other sessions", |n| format!(r#"{{"session":"s_{n}"}}"#)),
         ("other agents", |n| format!(r#"{{"agent":"agent-{n}"}}"#)),
         ("other types", |n| format!(r#"{{"type":"tool.kind_{n}"}}"#)),
@@ -51,7 +51,7 @@ fn candidates(bencher: &mut Criterion, event: &Event<'_>) {
         for count in [10, 10_000] {
             let mut index = Index::default();
             for target in 0..count {
-                index.insert(&filter(&shape(target)), target);
+                index.insert(&parse_filter(&shape(target)), target);
             }
             bencher.bench_function(&format!("candidates/{name}/{count}"), |b| {
                 b.iter(|| {
@@ -64,12 +64,12 @@ fn candidates(bencher: &mut Criterion, event: &Event<'_>) {
     }
 }
 
-fn filters(bencher: &mut Criterion) {
+fn bench_filters(bencher: &mut Criterion) {
     let mut parser = Parser::new(Fingerprinter::new());
     let event = parser.parse(EVENT).expect("a valid event");
-    matching(bencher, &event);
-    candidates(bencher, &event);
+    bench_matching(bencher, &event);
+    bench_candidate_lookup(bencher, &event);
 }
 
-criterion_group!(benches, filters);
+criterion_group!(benches, bench_filters);
 criterion_main!(benches);

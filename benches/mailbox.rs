@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use aep_relay::base::listen_address::ListenAddress;
 use aep_relay::base::time::Deadline;
 use aep_relay::engine::service::{
-    ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, Post, Response, Service, Terms, Verdict,
+    ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, Post, Response, Service, Terms, Verdict,
     Work,
 };
 use aep_relay::engine::{Engine, EngineConfig, Port};
@@ -51,14 +51,14 @@ enum Mode {
     Ingest,
 }
 
-enum Letter {
+enum PingPongMail {
     /// A game begins.
     Begin(Mode),
     /// To be returned with one hop less.
     Ball { hops: u64 },
 }
 
-impl Mail for Letter {
+impl Mail for PingPongMail {
     fn weight(&self) -> usize {
         size_of::<Self>()
     }
@@ -69,26 +69,26 @@ impl Mail for Letter {
 }
 
 /// One core's player.
-struct Player {
+struct PingPongService {
     mode: Mode,
     /// On the core that was asked for the game: who asked, when it began, and how many letters are still in play.
     running: Option<(ConnId, Instant, u64)>,
 }
 
-type Out<'a> = &'a mut dyn Post<Letter>;
+type Out<'a> = &'a mut dyn Post<PingPongMail>;
 
-fn text(status: u16, body: String) -> Response {
+fn text_response(status: u16, body: String) -> Response {
     Response { status, fields: Vec::new(), body: Cow::Owned(body.into_bytes()), close: false }
 }
 
-impl Player {
+impl PingPongService {
     /// Where letters go.
-    fn partner(&self, out: &dyn Post<Letter>) -> CoreId {
+    fn partner(&self, out: &dyn Post<PingPongMail>) -> CoreId {
         if self.mode == Mode::Own { out.out().core() } else { CoreId(1 - out.out().core().0) }
     }
 
     fn send(&self, out: Out<'_>, hops: u64) {
-        let (to, ball) = (self.partner(out), Letter::Ball { hops });
+        let (to, ball) = (self.partner(out), PingPongMail::Ball { hops });
         if self.mode == Mode::Ingest {
             out.mail_ingest_reserved(to, ball);
         } else {
@@ -97,8 +97,8 @@ impl Player {
     }
 }
 
-impl Service for Player {
-    type Mail = Letter;
+impl Service for PingPongService {
+    type Mail = PingPongMail;
 
     fn terms(&self, _head: Option<&RequestHead<'_>>) -> Terms {
         Terms { fields: Vec::new(), endpoint: Endpoint::Other }
@@ -111,29 +111,31 @@ impl Service for Player {
     /// `GET /HOPS/LETTERS/MODE` plays a game, and answers how many nanoseconds it took.
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
         let numbers: Vec<u64> = head.target.split('/').skip(1).map(|number| number.parse().unwrap()).collect();
-        let &[hops, letters, mode] = numbers.as_slice() else { return Verdict::Respond(text(404, String::new())) };
+        let &[hops, letters, mode] = numbers.as_slice() else {
+            return Verdict::Respond(text_response(404, String::new()));
+        };
         let mode = MODES[mode as usize];
         if mode != self.mode {
             // Who was awake stays so between games: the scheduler has had time to give each a processor.
             self.mode = mode;
-            out.mail_fanout(CoreId(1 - out.out().core().0), Letter::Begin(mode));
+            out.mail_fanout(CoreId(1 - out.out().core().0), PingPongMail::Begin(mode));
         }
         self.running = Some((conn, Instant::now(), letters));
         (0..letters).for_each(|_| self.send(out, hops));
         Verdict::Later
     }
 
-    fn on_mail(&mut self, out: Out<'_>, _from: CoreId, mail: Letter) {
+    fn on_mail(&mut self, out: Out<'_>, _from: CoreId, mail: PingPongMail) {
         match mail {
-            Letter::Begin(mode) => self.mode = mode,
-            Letter::Ball { hops: 1 } => {
+            PingPongMail::Begin(mode) => self.mode = mode,
+            PingPongMail::Ball { hops: 1 } => {
                 let Some((conn, began, letters)) = &mut self.running else { return };
                 *letters -= 1;
                 if *letters == 0 {
-                    out.outbox().respond(*conn, text(200, format!("{:020}", began.elapsed().as_nanos())));
+                    out.outbox().respond(*conn, text_response(200, format!("{:020}", began.elapsed().as_nanos())));
                 }
             }
-            Letter::Ball { hops } => self.send(out, hops - 1),
+            PingPongMail::Ball { hops } => self.send(out, hops - 1),
         }
     }
 
@@ -149,8 +151,8 @@ impl Service for Player {
         true
     }
 
-    fn refusal(&self, _fault: HttpFault, _conn: Option<ConnId>) -> Response {
-        text(400, String::new())
+    fn refusal(&self, _fault: HttpError, _conn: Option<ConnId>) -> Response {
+        text_response(400, String::new())
     }
 
     fn on_message(&mut self, _out: Out<'_>, _conn: ConnId, _message: Message<'_>) -> Flow {
@@ -174,7 +176,7 @@ impl Service for Player {
 }
 
 /// How long the game took, by the clock of the core that began it.
-fn play(client: &mut TcpStream, hops: u64, letters: u64, mode: Mode) -> Duration {
+fn time_ping_pong(client: &mut TcpStream, hops: u64, letters: u64, mode: Mode) -> Duration {
     write!(client, "GET /{hops}/{letters}/{} HTTP/1.1\r\nHost: bench\r\n\r\n", mode as u64).unwrap();
     let mut answer = Vec::new();
     let mut bytes = [0; 1024];
@@ -191,7 +193,7 @@ fn play(client: &mut TcpStream, hops: u64, letters: u64, mode: Mode) -> Duration
     }
 }
 
-fn hop(criterion: &mut Criterion) {
+fn bench_mailbox_hop(criterion: &mut Criterion) {
     let metrics = Metrics::new(2);
     let config = EngineConfig {
         port: Port::At(SocketAddr::from(([127, 0, 0, 1], 0)).into()),
@@ -199,8 +201,10 @@ fn hop(criterion: &mut Criterion) {
         limits: Limits::default(),
         is_watched: false,
     };
-    let engine =
-        Engine::bind(config, &metrics).unwrap().start(|_| Player { mode: Mode::Asleep, running: None }).unwrap();
+    let engine = Engine::bind(config, &metrics)
+        .unwrap()
+        .start(|_| PingPongService { mode: Mode::Asleep, running: None })
+        .unwrap();
     let ListenAddress::Inet(address) = engine.address() else { unreachable!("it has a port") };
     let mut client = TcpStream::connect(address).unwrap();
     client.set_nodelay(true).unwrap();
@@ -217,7 +221,7 @@ fn hop(criterion: &mut Criterion) {
             b.iter_custom(|iterations| {
                 // An even number: the game ends where it began.
                 let hops = iterations.next_multiple_of(2);
-                let took = play(&mut client, hops, letters, mode);
+                let took = time_ping_pong(&mut client, hops, letters, mode);
                 took.mul_f64(iterations as f64 / hops as f64)
             });
         });
@@ -227,5 +231,5 @@ fn hop(criterion: &mut Criterion) {
     let _drained = engine.join();
 }
 
-criterion_group!(benches, hop);
+criterion_group!(benches, bench_mailbox_hop);
 criterion_main!(benches);

@@ -22,7 +22,7 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 
 const SIZES: [usize; 3] = [64, 300, 16 << 10];
 
-fn framing(criterion: &mut Criterion) {
+fn bench_framing(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("framing");
     let id = Some(EventId { text: "s_8f2c", numbers: &[0, 123_456] });
     for bytes in SIZES {
@@ -54,7 +54,7 @@ fn framing(criterion: &mut Criterion) {
     group.finish();
 }
 
-fn unmasking(criterion: &mut Criterion) {
+fn bench_unmasking(criterion: &mut Criterion) {
     const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
     let mut group = criterion.benchmark_group("unmask");
     for bytes in SIZES {
@@ -86,7 +86,7 @@ const BROWSER: &[u8] = b"GET /stream?from=all&filter=%7B%22session%22%3A%22s_8f2
 const PUBLISHER: &[u8] = b"POST /events HTTP/1.1\r\nHost: 127.0.0.1:8787\r\nContent-Type: application/json\r\n\
     Authorization: Bearer 0123456789abcdef0123456789abcdef\r\nContent-Length: 300\r\n\r\n";
 
-fn heads(criterion: &mut Criterion) {
+fn bench_request_heads(criterion: &mut Criterion) {
     let limits = HeadLimits::from(&Limits::default());
     let mut group = criterion.benchmark_group("head");
     for (name, bytes) in [("publisher", PUBLISHER), ("browser", BROWSER)] {
@@ -108,5 +108,5 @@ fn heads(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, framing, unmasking, heads);
+criterion_group!(benches, bench_framing, bench_unmasking, bench_request_heads);
 criterion_main!(benches);

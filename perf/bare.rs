@@ -28,7 +28,7 @@ use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 
 use ring::SendRing;
-use socket::{BareSocket, header, push_text, take_frame, upgrade};
+use socket::{BareSocket, header_value, push_text, take_frame, upgrade_response};
 
 /// Baseline server for fan-out benchmarks. Writes each event to every consumer without parsing it.
 #[derive(Debug, Parser)]
@@ -91,7 +91,7 @@ struct Frames {
 }
 
 #[derive(Debug)]
-struct Bare {
+struct BareServer {
     arguments: Arguments,
     poll: Poll,
     ring: Option<SendRing>,
@@ -129,7 +129,7 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
     let mut stdout = io::stdout();
     writeln!(stdout, "aep-bare on http://{}", listener.local_addr()?)?;
     stdout.flush()?;
-    let mut bare = Bare {
+    let mut bare = BareServer {
         ring: arguments.ring.then(|| SendRing::new()?.enable()).transpose()?,
         arguments,
         poll,
@@ -164,7 +164,7 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
     }
 }
 
-impl Bare {
+impl BareServer {
     fn accept(&mut self, listener: &TcpListener) -> io::Result<()> {
         loop {
             let (mut stream, _) = match listener.accept() {
@@ -240,7 +240,7 @@ impl Bare {
         let mut rest = input;
         while let Some(end) = HEAD_END.find(rest) {
             let (head, after) = rest.split_at(end + 4);
-            let length = header(head, b"content-length: ").and_then(|digits| digits.parse().ok()).unwrap_or(0);
+            let length = header_value(head, b"content-length: ").and_then(|digits| digits.parse().ok()).unwrap_or(0);
             let Some((body, next)) = after.split_at_checked(length) else { break };
             if head.starts_with(b"POST /events") {
                 self.handle_post(index, body);
@@ -303,10 +303,10 @@ impl Bare {
             STREAM_HEAD.to_vec()
         } else if head.starts_with(b"GET /socket") {
             connection.role = Role::WebSocket;
-            upgrade(head)
+            upgrade_response(head)
         } else if head.starts_with(b"GET /publish") {
             connection.role = Role::WebSocketPublisher;
-            upgrade(head)
+            upgrade_response(head)
         } else {
             b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection: close\r\nContent-Length: 11\r\n\r\n{\"ok\":true}"
                 .to_vec()
@@ -331,7 +331,7 @@ impl Bare {
 
     /// Writes an event to its session's watchers and to all other consumers. `--coalesce` defers the latter.
     fn publish(&mut self, event: &[u8]) {
-        let session = between(event, &SESSION, b'"').unwrap_or_default();
+        let session = bytes_between(event, &SESSION, b'"').unwrap_or_default();
         for &index in self.watchers.get(session).into_iter().flatten() {
             let Some(connection) = &mut self.connections[index] else { continue };
             self.frames.clear();
@@ -436,7 +436,8 @@ impl Frames {
 
 /// Appends an SSE event as one HTTP chunk.
 fn push_event(out: &mut Vec<u8>, event: &[u8], session: &[u8]) {
-    let (kind, seq) = (between(event, &TYPE, b'"').unwrap_or_default(), between(event, &SEQ, b',').unwrap_or_default());
+    let (kind, seq) =
+        (bytes_between(event, &TYPE, b'"').unwrap_or_default(), bytes_between(event, &SEQ, b',').unwrap_or_default());
     let pieces: [&[u8]; 9] = [b"id: ", session, b":0:", seq, b"\nevent: ", kind, b"\ndata: ", event, b"\n\n"];
     let bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
     // Writing to a `Vec` cannot fail.
@@ -454,7 +455,7 @@ fn watched_sessions(head: &[u8]) -> Option<Vec<Box<[u8]>>> {
 }
 
 /// Returns the bytes between two delimiters.
-fn between<'a>(text: &'a [u8], before: &Finder<'_>, after: u8) -> Option<&'a [u8]> {
+fn bytes_between<'a>(text: &'a [u8], before: &Finder<'_>, after: u8) -> Option<&'a [u8]> {
     let rest = text.get(before.find(text)? + before.needle().len()..)?;
     rest.get(..memchr::memchr(after, rest)?)
 }

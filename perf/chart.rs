@@ -103,9 +103,9 @@ fn draw(arguments: &Arguments) -> Result<(), String> {
     let document: Value = serde_json::from_str(&text).map_err(|e| format!("{}: {e}", arguments.from.display()))?;
     let write = |svg| std::fs::write(&arguments.to, svg).map_err(|e| format!("{}: {e}", arguments.to.display()));
     if let Some(workloads) = document.get("curves") {
-        return write(curves::render_svg(workloads, &about(&document))?);
+        return write(curves::render_svg(workloads, &describe_run(&document))?);
     }
-    let charts = charts(&document);
+    let charts = build_charts(&document);
     if charts.is_empty() {
         return Err(format!(
             "{}: nothing to draw; the chart needs fan-out results, such as those of `perf/compare --only \
@@ -113,11 +113,11 @@ fn draw(arguments: &Arguments) -> Result<(), String> {
             arguments.from.display()
         ));
     }
-    write(render_svg(&charts, &about(&document)).map_err(|e| e.to_string())?)
+    write(render_svg(&charts, &describe_run(&document)).map_err(|e| e.to_string())?)
 }
 
 /// Builds the charts, sorted by binding, number of consumers and batching.
-fn charts(document: &Value) -> Vec<Chart> {
+fn build_charts(document: &Value) -> Vec<Chart> {
     let Some(summary) = document.get("summary").and_then(Value::as_object) else { return Vec::new() };
     let mut found: Vec<_> = summary
         .iter()
@@ -129,7 +129,7 @@ fn charts(document: &Value) -> Vec<Chart> {
             let consumers: u64 = consumers.parse().ok()?;
             let shown = if binding == "ws" { "WebSocket" } else { "SSE" };
             let title = format!("{shown}, {consumers} consumers, {}", how[pace]);
-            let bars: Vec<Bar> = SERVERS.iter().filter_map(|server| bar(servers, server)).collect();
+            let bars: Vec<Bar> = SERVERS.iter().filter_map(|server| parse_bar(servers, server)).collect();
             (!bars.is_empty()).then_some(((binding, consumers, pace), Chart { title, bars }))
         })
         .collect();
@@ -137,7 +137,7 @@ fn charts(document: &Value) -> Vec<Chart> {
     found.into_iter().map(|(_, chart)| chart).collect()
 }
 
-fn bar(servers: &Value, (name, server): &(&str, &'static str)) -> Option<Bar> {
+fn parse_bar(servers: &Value, (name, server): &(&str, &'static str)) -> Option<Bar> {
     let found = servers.get(name)?.get(FIGURE)?;
     let figure = |name: &str| found.get(name).and_then(Value::as_f64);
     Some(Bar {
@@ -152,7 +152,7 @@ fn bar(servers: &Value, (name, server): &(&str, &'static str)) -> Option<Bar> {
 }
 
 /// Returns a line about the machine and a line with the date and commit.
-fn about(document: &Value) -> [String; 2] {
+fn describe_run(document: &Value) -> [String; 2] {
     let text = |name: &str| document.get("machine").and_then(|all| all.get(name)?.as_str()).unwrap_or("?");
     let machine = text("machine");
     // Omit the vendor's suffix from the kernel version.
@@ -167,7 +167,11 @@ fn render_svg(charts: &[Chart], about: &[String; 2]) -> Result<String, DrawingAr
     {
         let area = SVGBackend::with_string(&mut svg, (WIDTH as u32, height.unsigned_abs())).into_drawing_area();
         area.fill(&BACKGROUND)?;
-        head(&area, about, charts.iter().flat_map(|chart| &chart.bars).map(|bar| bar.rounds).max().unwrap_or(0))?;
+        draw_header(
+            &area,
+            about,
+            charts.iter().flat_map(|chart| &chart.bars).map(|bar| bar.rounds).max().unwrap_or(0),
+        )?;
         let mut y = HEAD;
         for chart in charts {
             chart.draw(&area, y)?;
@@ -175,7 +179,7 @@ fn render_svg(charts: &[Chart], about: &[String; 2]) -> Result<String, DrawingAr
         }
         area.present()?;
     }
-    Ok(palette::titled(&svg, TITLE, &format!("<style>{}</style>", palette::dark_mode_css())))
+    Ok(palette::add_svg_title(&svg, TITLE, &format!("<style>{}</style>", palette::dark_mode_css())))
 }
 
 /// Draws the title and the machine description.
@@ -188,11 +192,11 @@ fn draw_title(area: &Area<'_>, title: &str, subtitle: &str, [machine, when]: &[S
 }
 
 /// Draws the title, machine description and legend.
-fn head(area: &Area<'_>, about: &[String; 2], rounds: u64) -> DrawResult {
+fn draw_header(area: &Area<'_>, about: &[String; 2], rounds: u64) -> DrawResult {
     draw_title(area, TITLE, SUBTITLE, about)?;
     let y = 106;
     area.draw(&Rectangle::new([(MARGIN, y - 7), (MARGIN + 34, y + 7)], OTHER.filled()))?;
-    whisker(area, (MARGIN + 24, MARGIN + 46), y)?;
+    draw_whisker(area, (MARGIN + 24, MARGIN + 46), y)?;
     let legend = match rounds {
         1 => "a single round; shorter is better".into(),
         _ => format!("median of {rounds} rounds, with min and max; shorter is better"),
@@ -211,7 +215,7 @@ impl Chart {
         let greatest = self.bars.iter().map(|bar| bar.greatest.max(bar.ratio)).fold(1.0, f64::max);
         let place = |ratio: f64| LEFT + (ratio / greatest * f64::from(RIGHT - LEFT)).round() as i32;
         let (first, last) = (top + HEADING, top + HEADING + self.bars.len() as i32 * ROW);
-        let step = step(greatest);
+        let step = tick_spacing(greatest);
         for tick in (0..).map(|count| f64::from(count) * step).take_while(|tick| *tick <= greatest) {
             let x = place(tick);
             area.draw(&PathElement::new([(x, first), (x, last + 3)], GRID.stroke_width(1)))?;
@@ -222,10 +226,10 @@ impl Chart {
             draw_text(area, bar.server, (LEFT - 8, y), HPos::Right, &TEXT)?;
             area.draw(&Rectangle::new([(LEFT, y - 7), (place(bar.ratio), y + 7)], fill.filled()))?;
             if bar.greatest > bar.least {
-                whisker(area, (place(bar.least), place(bar.greatest)), y)?;
+                draw_whisker(area, (place(bar.least), place(bar.greatest)), y)?;
             }
-            draw_text(area, &format!("{} ×", shown(bar.ratio)), (COLUMNS[0], y), HPos::Right, &TEXT)?;
-            draw_text(area, &format!("{} µs", shown(bar.micros)), (COLUMNS[1], y), HPos::Right, &FAINT)?;
+            draw_text(area, &format!("{} ×", format_number(bar.ratio)), (COLUMNS[0], y), HPos::Right, &TEXT)?;
+            draw_text(area, &format!("{} µs", format_number(bar.micros)), (COLUMNS[1], y), HPos::Right, &FAINT)?;
         }
         Ok(())
     }
@@ -236,7 +240,7 @@ fn draw_text(area: &Area<'_>, text: &str, at: (i32, i32), to: HPos, color: &RGBC
     area.draw(&Text::new(text, at, style))
 }
 
-fn whisker(area: &Area<'_>, (from, to): (i32, i32), y: i32) -> DrawResult {
+fn draw_whisker(area: &Area<'_>, (from, to): (i32, i32), y: i32) -> DrawResult {
     let line = |ends: [(i32, i32); 2]| area.draw(&PathElement::new(ends, TEXT.stroke_width(1)));
     line([(from, y), (to, y)])?;
     line([(from, y - 3), (from, y + 3)])?;
@@ -244,13 +248,13 @@ fn whisker(area: &Area<'_>, (from, to): (i32, i32), y: i32) -> DrawResult {
 }
 
 /// Returns the tick spacing: 1, 2 or 5 times a power of ten, for up to five intervals.
-fn step(greatest: f64) -> f64 {
+fn tick_spacing(greatest: f64) -> f64 {
     let power = 10_f64.powf((greatest / 2.0).log10().floor()).max(1.0);
     [5.0, 2.0].iter().map(|of| of * power).find(|step| greatest / step >= 2.0).unwrap_or(power)
 }
 
 /// Formats a number with about three digits and no exponent.
-fn shown(value: f64) -> String {
+fn format_number(value: f64) -> String {
     let places = if value < 10.0 { 2 } else { usize::from(value < 100.0) };
     format!("{value:.places$}")
 }
@@ -259,7 +263,7 @@ fn shown(value: f64) -> String {
 mod tests {
     use super::*;
 
-    fn measured(median: f64, ratios: [f64; 3]) -> Value {
+    fn server_result(median: f64, ratios: [f64; 3]) -> Value {
         let [least, ratio, greatest] = ratios;
         serde_json::json!({FIGURE: {"median": median, "rounds": 3, "to_bare": ratio, "to_bare_least": least,
                                     "to_bare_greatest": greatest}})
@@ -270,14 +274,14 @@ mod tests {
         let document = serde_json::json!({
             "machine": {"machine": "Some CPU, 2 processors, Linux 6.1.2-of-somebody", "date": "2026-01-01", "commit": "abc"},
             "summary": {
-                "batch-sse-70": {"relay": measured(0.2, [0.9, 1.0, 1.1])},
-                "single-sse-5000": {"relay": measured(5.8, [1.0, 1.05, 1.2]), "bare": measured(5.5, [1.0; 3]),
+                "batch-sse-70": {"relay": server_result(0.2, [0.9, 1.0, 1.1])},
+                "single-sse-5000": {"relay": server_result(5.8, [1.0, 1.05, 1.2]), "bare": server_result(5.5, [1.0; 3]),
                                     "nchan": {FIGURE: null}},
-                "single-sse-70": {"reference": measured(12.0, [2.0, 2.5, 3.0])},
+                "single-sse-70": {"reference": server_result(12.0, [2.0, 2.5, 3.0])},
                 "ingest": {"relay": {}},
             },
         });
-        let charts = charts(&document);
+        let charts = build_charts(&document);
         let drawn: Vec<(&str, usize)> = charts.iter().map(|chart| (chart.title.as_str(), chart.bars.len())).collect();
         let expected = [
             ("SSE, 70 consumers, one event at a time", 1),
@@ -285,7 +289,7 @@ mod tests {
             ("SSE, 5000 consumers, one event at a time", 2),
         ];
         assert_eq!(drawn, expected);
-        let svg = render_svg(&charts, &about(&document)).unwrap();
+        let svg = render_svg(&charts, &describe_run(&document)).unwrap();
         for text in [TITLE, "Some CPU, 2 processors, Linux 6.1.2\n", "median of 3 rounds", "1.05 ×", "5.80 µs"] {
             assert!(svg.contains(text), "{text}: {svg}");
         }
@@ -295,8 +299,8 @@ mod tests {
     #[test]
     fn an_axis_has_a_few_round_labels() {
         for (greatest, expected) in [(1.0, 1.0), (2.9, 1.0), (4.6, 2.0), (14.0, 5.0), (30.0, 10.0), (78.0, 20.0)] {
-            assert_eq!(step(greatest), expected, "{greatest}");
+            assert_eq!(tick_spacing(greatest), expected, "{greatest}");
         }
-        assert_eq!([0.98, 14.26, 78.0, 140.4].map(shown), ["0.98", "14.3", "78.0", "140"]);
+        assert_eq!([0.98, 14.26, 78.0, 140.4].map(format_number), ["0.98", "14.3", "78.0", "140"]);
     }
 }

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::palette::{self, BACKGROUND, BASELINE, GREEN, MAIN, PURPLE, TEXT};
-use crate::plot::{DrawResult, Point, latency_by_load};
+use crate::plot::{DrawResult, Point, draw_latency_by_load};
 use crate::{Area, BOLD, HEADING, MARGIN, WIDTH, draw_text, draw_title};
 
 const TITLE: &str = "p99 latency against load";
@@ -43,7 +43,7 @@ pub(crate) fn render_svg(workloads: &Value, about: &[String; 2]) -> Result<Strin
     let size = (WIDTH.unsigned_abs(), (HEAD + PANEL * workloads.len() as i32).unsigned_abs());
     draw(&SVGBackend::with_string(&mut svg, size).into_drawing_area(), &workloads, about)
         .map_err(|error| error.to_string())?;
-    Ok(palette::titled(&svg, TITLE, &format!("<style>{}</style>", palette::dark_mode_css())))
+    Ok(palette::add_svg_title(&svg, TITLE, &format!("<style>{}</style>", palette::dark_mode_css())))
 }
 
 fn draw(area: &Area<'_>, workloads: &[Workload], about: &[String; 2]) -> DrawResult {
@@ -56,15 +56,15 @@ fn draw(area: &Area<'_>, workloads: &[Workload], about: &[String; 2]) -> DrawRes
     for (workload, top) in workloads.iter().zip((HEAD..).step_by(PANEL as usize)) {
         let bold = ("sans-serif", BOLD).into_font().style(FontStyle::Bold).color(&TEXT);
         area.draw(&Text::new(workload.title.as_str(), (MARGIN, top + 4), bold))?;
-        let lines = SERVERS.map(|(server, _, colour)| (colour, workload.line(server)));
+        let lines = SERVERS.map(|(server, _, colour)| (colour, workload.server_points(server)));
         let panel = area.clone().shrink((0, top + HEADING), (WIDTH, PANEL - HEADING - MARGIN));
-        latency_by_load(&panel, "events per second", &lines, None)?;
+        draw_latency_by_load(&panel, "events per second", &lines, None)?;
     }
     area.present()
 }
 
 impl Workload {
-    fn line(&self, server: &str) -> Vec<Point> {
+    fn server_points(&self, server: &str) -> Vec<Point> {
         let own = self.points.iter().filter(|point| point.server == server);
         own.map(|point| Point { load: point.rate, micros: point.p99_us, is_hollow: point.generator_limited }).collect()
     }

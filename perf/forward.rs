@@ -19,7 +19,7 @@ use memchr::memmem;
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 
-use socket::{BareSocket, push_text, take_frame, upgrade};
+use socket::{BareSocket, push_text, take_frame, upgrade_response};
 
 /// Baseline server for device relay benchmarks. Forwards WebSocket frames between paired connections.
 #[derive(Debug, Parser)]
@@ -133,12 +133,12 @@ impl Forwarder {
                 Err(error) => return error.kind() == io::ErrorKind::WouldBlock,
             };
             if device.input.is_empty() {
-                let used = self.consume(index, &mut buffer[..count]);
+                let used = self.forward_frames(index, &mut buffer[..count]);
                 self.buffer_input(index, &buffer[used..count]);
             } else {
                 let mut input = std::mem::take(&mut device.input);
                 input.extend_from_slice(&buffer[..count]);
-                let used = self.consume(index, &mut input);
+                let used = self.forward_frames(index, &mut input);
                 input.drain(..used);
                 self.buffer_input(index, &input);
             }
@@ -162,12 +162,12 @@ impl Forwarder {
     }
 
     /// Forwards complete frames. Returns the number of bytes consumed.
-    fn consume(&mut self, index: usize, input: &mut [u8]) -> usize {
+    fn forward_frames(&mut self, index: usize, input: &mut [u8]) -> usize {
         let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut) else { return input.len() };
         let mut used = 0;
         if device.stage == Stage::Http {
             let Some(end) = memmem::find(input, b"\r\n\r\n") else { return 0 };
-            device.socket.write(&upgrade(&input[..end]));
+            device.socket.write(&upgrade_response(&input[..end]));
             device.stage = Stage::Registering;
             used = end + 4;
         }
@@ -183,7 +183,8 @@ impl Forwarder {
                 push_text(&mut self.frames, br#"{"type":"registered"}"#);
                 device.socket.write(&self.frames);
                 self.frames.clear();
-                let ids = [&b"\"deviceId\":\""[..], b"\"targetDesktopDeviceId\":\""].map(|name| between(payload, name));
+                let ids = [&b"\"deviceId\":\""[..], b"\"targetDesktopDeviceId\":\""]
+                    .map(|name| quoted_value_after(payload, name));
                 self.register(index, ids);
                 // A device waits for this reply before it sends more.
                 return used;
@@ -217,7 +218,7 @@ impl Forwarder {
 }
 
 /// Returns the bytes from the end of `name` to the next quotation mark.
-fn between<'a>(text: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+fn quoted_value_after<'a>(text: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let rest = text.get(memmem::find(text, name)? + name.len()..)?;
     rest.split(|&byte| byte == b'"').next()
 }

@@ -48,6 +48,6 @@ pub(crate) fn dark_mode_css() -> String {
 }
 
 /// Adds an accessible title, followed by the markup `more`, to the start of an SVG.
-pub(crate) fn titled(svg: &str, title: &str, more: &str) -> String {
+pub(crate) fn add_svg_title(svg: &str, title: &str, more: &str) -> String {
     svg.replacen("<svg ", "<svg role=\"img\" ", 1).replacen('>', &format!("><title>{title}</title>{more}"), 1)
 }

@@ -22,14 +22,16 @@ pub(crate) struct Point {
 }
 
 /// Starts a chart with room for its axis labels.
-pub(crate) fn chart_on<'a, 'b>(area: &'a DrawingArea<SVGBackend<'b>, Shift>) -> ChartBuilder<'a, 'a, SVGBackend<'b>> {
+pub(crate) fn chart_builder<'a, 'b>(
+    area: &'a DrawingArea<SVGBackend<'b>, Shift>,
+) -> ChartBuilder<'a, 'a, SVGBackend<'b>> {
     let mut builder = ChartBuilder::on(area);
     builder.margin(8).margin_right(18).x_label_area_size(44).y_label_area_size(66);
     builder
 }
 
 /// Draws one line for each colour on logarithmic axes, and a horizontal line at `limit` microseconds.
-pub(crate) fn latency_by_load(
+pub(crate) fn draw_latency_by_load(
     area: &DrawingArea<SVGBackend<'_>, Shift>,
     load_name: &str,
     lines: &[(RGBColor, Vec<Point>)],
@@ -42,16 +44,19 @@ pub(crate) fn latency_by_load(
     };
     let (left, right) = range(points().map(|point| point.load).collect());
     let (low, high) = range(points().map(|point| point.micros).chain(limit).collect());
-    let ((bold_loads, light_loads), (bold_times, light_times)) = (decades(left, right), decades(low, high));
-    let mut chart = chart_on(area).build_cartesian_2d(
+    let ((bold_loads, light_loads), (bold_times, light_times)) =
+        (log_grid_lines(left, right), log_grid_lines(low, high));
+    let mut chart = chart_builder(area).build_cartesian_2d(
         (left..right).log_scale().with_key_points(bold_loads).with_light_points(light_loads),
         (low..high).log_scale().with_key_points(bold_times).with_light_points(light_times),
     )?;
-    mesh(&mut chart, load_name, "", &|load| scaled(*load, ["", "k", "M"]), &|micros| round_time(*micros))?;
+    draw_grid(&mut chart, load_name, "", &|load| format_with_suffix(*load, ["", "k", "M"]), &|micros| {
+        format_time_label(*micros)
+    })?;
     if let Some(limit) = limit {
         let style = FONT.into_font().color(&TEXT).pos(Pos::new(HPos::Left, VPos::Bottom));
         chart.draw_series([PathElement::new([(left, limit), (right, limit)], TEXT.stroke_width(1))])?;
-        let label = Text::new(format!("limit: {}", round_time(limit)), (6, -4), style);
+        let label = Text::new(format!("limit: {}", format_time_label(limit)), (6, -4), style);
         chart.draw_series([EmptyElement::at((left, limit)) + label])?;
     }
     for (colour, points) in lines {
@@ -65,12 +70,12 @@ pub(crate) fn latency_by_load(
 }
 
 /// Formats the microseconds of an axis label.
-fn round_time(micros: f64) -> String {
-    scaled(micros, [" µs", " ms", " s"])
+fn format_time_label(micros: f64) -> String {
+    format_with_suffix(micros, [" µs", " ms", " s"])
 }
 
 /// Formats a number with the suffix for ones, thousands or millions.
-fn scaled(value: f64, suffixes: [&str; 3]) -> String {
+fn format_with_suffix(value: f64, suffixes: [&str; 3]) -> String {
     let step = usize::from(value >= 1e3) + usize::from(value >= 1e6);
     format!("{}{}", (value / 1e3_f64.powi(step as i32) * 100.0).round() / 100.0, suffixes[step])
 }
@@ -83,7 +88,7 @@ pub(crate) fn padded_range(least: f64, greatest: f64) -> (f64, f64) {
 }
 
 /// Returns the labelled and the minor grid lines of a logarithmic axis.
-pub(crate) fn decades(low: f64, high: f64) -> (Vec<f64>, Vec<f64>) {
+pub(crate) fn log_grid_lines(low: f64, high: f64) -> (Vec<f64>, Vec<f64>) {
     let lines = |digits: &[f64]| -> Vec<f64> {
         let powers = (low.log10().floor() as i32..=high.log10().ceil() as i32).map(|power| 10_f64.powi(power));
         let lines = powers.flat_map(|power| digits.iter().map(move |digit| digit * power));
@@ -94,7 +99,7 @@ pub(crate) fn decades(low: f64, high: f64) -> (Vec<f64>, Vec<f64>) {
 }
 
 /// Draws the grid, axes and labels.
-pub(crate) fn mesh<'a, X, Y>(
+pub(crate) fn draw_grid<'a, X, Y>(
     chart: &mut ChartContext<'a, SVGBackend<'a>, Cartesian2d<X, Y>>,
     across: &str,
     up: &str,
@@ -125,14 +130,14 @@ mod tests {
 
     #[test]
     fn labels_use_the_largest_unit_that_fits() {
-        assert_eq!([200.0, 1000.0, 2500.0, 5e6].map(round_time), ["200 µs", "1 ms", "2.5 ms", "5 s"]);
+        assert_eq!([200.0, 1000.0, 2500.0, 5e6].map(format_time_label), ["200 µs", "1 ms", "2.5 ms", "5 s"]);
     }
 
     #[test]
-    fn an_axis_of_times_has_labels_however_short_it_is() {
+    fn a_time_axis_has_labels_even_for_a_narrow_range() {
         for (least, greatest) in [(55.0, 56.0), (0.1, 0.1), (90.0, 120_000.0), (999.0, 1001.0)] {
             let (low, high) = padded_range(least, greatest);
-            let (labelled, between) = decades(low, high);
+            let (labelled, between) = log_grid_lines(low, high);
             assert!(low < least && high > greatest && (2..=8).contains(&labelled.len()), "{least}: {labelled:?}");
             assert!(between.len() > labelled.len());
         }

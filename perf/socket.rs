@@ -38,15 +38,15 @@ impl BareSocket {
 }
 
 /// Returns the response to a WebSocket upgrade request.
-pub(crate) fn upgrade(head: &[u8]) -> Vec<u8> {
-    let accept = derive_accept_key(header(head, b"sec-websocket-key: ").unwrap_or_default().as_bytes());
+pub(crate) fn upgrade_response(head: &[u8]) -> Vec<u8> {
+    let accept = derive_accept_key(header_value(head, b"sec-websocket-key: ").unwrap_or_default().as_bytes());
     let head =
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: ";
     format!("{head}{accept}\r\n\r\n").into_bytes()
 }
 
 /// Returns a header's value. `name` includes `: ` and is matched case-insensitively.
-pub(crate) fn header<'a>(head: &'a [u8], name: &[u8]) -> Option<&'a str> {
+pub(crate) fn header_value<'a>(head: &'a [u8], name: &[u8]) -> Option<&'a str> {
     let line = head
         .split(|&byte| byte == b'\n')
         .find(|line| line.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name)))?;
@@ -73,14 +73,14 @@ pub(crate) fn push_text(out: &mut Vec<u8>, text: &[u8]) {
 /// Unmasks the client's frame at the start of `input`, if it is complete. Returns its first byte, its payload and its
 /// length.
 pub(crate) fn take_frame(input: &mut [u8]) -> Option<(u8, &[u8], usize)> {
-    let (start, end) = frame(input)?;
+    let (start, end) = frame_payload_range(input)?;
     let (head, payload) = input[..end].split_at_mut(start);
     unmask(payload, [head[start - 4], head[start - 3], head[start - 2], head[start - 1]]);
     Some((head[0], payload, end))
 }
 
 /// Returns the payload range of the first frame, if the frame is complete.
-fn frame(input: &[u8]) -> Option<(usize, usize)> {
+fn frame_payload_range(input: &[u8]) -> Option<(usize, usize)> {
     let short = usize::from(input.get(1)? & 0x7f);
     let (start, length) = match short {
         126 => (8, usize::from(u16::from_be_bytes(input.get(2..4)?.try_into().ok()?))),

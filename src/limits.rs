@@ -13,6 +13,7 @@
 //! - The limit on one write queue does not exceed the limit on all write queues (`backlog_bytes_max`).
 //! - The replay buffers are large enough (`replay_bytes_min`) to hold any accepted event after evicting older ones.
 
+mod compat;
 pub(crate) mod core_settings;
 mod devices;
 
@@ -22,6 +23,7 @@ use std::time::Duration;
 pub use crate::limits::devices::{
     DEVICE_BODY_BYTES_MAX, DEVICE_NAME_BYTES_MAX, DEVICE_TEXT_BYTES_MAX, DeviceLimits, REGISTRATION_BYTES_MAX,
 };
+pub use compat::root::*;
 
 /// The configurable limits. Counts and sizes are at least 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,7 +136,7 @@ pub struct Limits {
 pub const ALLOWANCE_BYTES: usize = 32 << 10;
 /// The capacity of a core's fan-out lane, in units of [`Limits::stage_bytes`].
 pub const FANOUT_STAGES: usize = 4;
-/// Queued bytes above which a consumer can cause backpressure; see [`Limits::heavy_bytes`].
+/// Queued bytes above which a consumer can cause backpressure; see [`Limits::large_queue_bytes`].
 pub const HEAVY_BYTES: usize = 1 << 20;
 /// How long after its last progress a consumer with a full socket still counts as reading.
 pub const READING_TIME: Duration = Duration::from_secs(2);
@@ -185,7 +187,7 @@ pub const TOMBSTONES_MAX: usize = 4096;
 /// Tombstones, names included, use at most `replay_bytes_max` divided by this. The oldest are forgotten first.
 pub const TOMBSTONES_SHARE: usize = 16;
 /// Memory per connection for subscriptions, and the same amount for claims. Above it, a subscription gets
-/// `limit-exceeded`, or the oldest claim is released. See [`Limits::connection_remembered_bytes_max`].
+/// `limit-exceeded`, or the oldest claim is released. See [`Limits::connection_subscription_bytes_max`].
 pub const REMEMBERED_BYTES_MAX: usize = 16 << 20;
 /// `closing` frames omit sessions with longer names, to bound the memory of each consumer's positions.
 pub const CLOSING_NAME_BYTES_MAX: usize = 4 << 10;
@@ -246,17 +248,17 @@ const _: () = assert!(REPLAY_EVENTS_PER_CORE_MIN >= 2);
 
 /// How much of a connection's write queue a push may fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Room {
+pub enum QueueShare {
     /// All but [`QUEUE_RESERVE_BYTES`], for droppable events.
     Unreserved,
     /// The whole queue.
     Whole,
 }
 
-impl Room {
+impl QueueShare {
     /// Returns the usable bytes of a queue of `queue_bytes_max`.
     #[must_use]
-    pub fn of(self, queue_bytes_max: usize) -> usize {
+    pub fn usable_bytes(self, queue_bytes_max: usize) -> usize {
         match self {
             Self::Unreserved => queue_bytes_max - QUEUE_RESERVE_BYTES.min(queue_bytes_max / 2),
             Self::Whole => queue_bytes_max,
@@ -354,7 +356,7 @@ impl Limits {
 
     /// Returns the queued bytes above which a consumer is checked for backpressure in each iteration.
     #[must_use]
-    pub fn heavy_bytes(&self) -> usize {
+    pub fn large_queue_bytes(&self) -> usize {
         HEAVY_BYTES.min(self.write_queue_bytes_max / 8)
     }
 
@@ -404,7 +406,7 @@ impl Limits {
 
     /// Returns [`REMEMBERED_BYTES_MAX`], raised to one message so that any accepted message can be a subscription.
     #[must_use]
-    pub fn connection_remembered_bytes_max(&self) -> usize {
+    pub fn connection_subscription_bytes_max(&self) -> usize {
         self.body_bytes_max.max(REMEMBERED_BYTES_MAX)
     }
 
@@ -533,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn the_minimum_budget_grows_by_bodies_min_per_body_byte() {
+    fn minimum_memory_budget_grows_linearly_with_the_body_limit() {
         let least = |body_bytes_max: usize, cores| {
             let limits = Limits {
                 body_bytes_max,

@@ -10,17 +10,17 @@ mod cluster;
 mod devices;
 mod embedded;
 mod failover;
+mod file_watcher;
 mod history;
 mod io_uring;
-mod manager;
 mod preflight;
 mod process;
 mod reload;
 mod reload_socket;
-mod renewal;
 mod sessions;
 mod shutdown;
 mod snapshot;
+mod systemd;
 mod tls;
 mod watchdog;
 
@@ -44,19 +44,19 @@ pub(crate) use reload_socket::request_reload;
 use crate::base::listen_address::ListenAddress;
 use crate::devices::mail::DeviceMail;
 use crate::engine::service::CoreId;
-use crate::engine::{Bound, Engine, EngineConfig, Outcome, Port};
+use crate::engine::{BoundEngine, Engine, EngineConfig, Outcome, Port};
 use crate::gateway::openapi::DescribedListener;
 use crate::gateway::{Gateway, GatewayConfig, LiveSettings, OneOf, Protocols};
 use crate::ops::auth::Access;
 use crate::ops::config::Config;
+use crate::ops::health::LifePhase;
 use crate::ops::metrics::{CoreMetrics, Metrics};
-use crate::ops::vitals::LifePhase;
-use crate::protocol::leased::{Leased, TermMail};
+use crate::protocol::leased::{LeaseTermMail, LeasedProtocol};
 use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
-use crate::store::history::HistoryAbsence;
+use crate::store::history::DisabledRun;
 use admin::{ADMIN, AdminEngine};
-use devices::{ACCOUNTS, DeviceThreads, OpenDevices, PUSH};
+use devices::{ACCOUNTS, DeviceThreads, PUSH, PreparedDeviceRelay};
 use failover::{Failover, LEASE, LeaseThread};
 use history::HISTORY;
 use reload::{ConfigReloader, RELOAD};
@@ -90,7 +90,7 @@ struct StartedRelay {
     /// The history thread and the thread that deletes old snapshots. They end after the cores.
     history: Vec<JoinHandle<()>>,
     /// Set if the history is off, with the metrics that show whether it has missed events.
-    absence: Option<(HistoryAbsence, Vec<Arc<CoreMetrics>>)>,
+    absence: Option<(DisabledRun, Vec<Arc<CoreMetrics>>)>,
     lease: Option<LeaseThread>,
     devices: Option<DeviceThreads>,
     cluster: cluster::ClusterMembership,
@@ -118,25 +118,25 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     }
     let metrics = create_metrics(&config);
     let sessions = SessionCores::open(&config, &metrics)?;
-    let devices = OpenDevices::open(&config, &metrics)?;
+    let devices = PreparedDeviceRelay::open(&config, &metrics)?;
     let history = history::open(&config)?;
     let mut failover = Failover::open(&config)?;
-    let manager = manager::ServiceManager::of(&config);
-    let [passed, admin_sockets] = manager.sockets()?;
-    let admin = manager::admin_settings(&config, &admin_sockets)?;
+    let manager = systemd::ServiceManager::from_config(&config);
+    let [passed, admin_sockets] = manager.take_sockets()?;
+    let admin = systemd::admin_settings(&config, &admin_sockets)?;
     let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
     live.set_core_settings(config.core_settings.clone());
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
     let bound = bind(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let bound = bound.with_proxies(&config.clients.proxies).with_connection_reserve(config.publisher_reserve());
     let (shutdown, inquiries) =
-        ShutdownControl::new(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stopper));
+        ShutdownControl::new(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stop_sender));
     let reloader =
         Arc::new(ConfigReloader::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls, manager));
     auth::start(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
-    let _renewal = renewal::start(&reloader)?;
+    let _renewal = file_watcher::start(&reloader)?;
     let admin = admin.as_ref().map(|admin| {
-        let accounts = devices.as_ref().map(OpenDevices::accounts);
+        let accounts = devices.as_ref().map(PreparedDeviceRelay::accounts);
         let controls =
             admin::AdminControls { shutdown: Arc::clone(&shutdown), reloader: Arc::clone(&reloader), accounts };
         admin::start(admin, admin_sockets, &config, bound.address(), &metrics, controls)
@@ -152,11 +152,11 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let (builder, devices) = devices.transpose()?.unzip();
     let device_cores = builder.map(|builder| match failover.as_mut().filter(|_| config.failover.includes_devices) {
         Some(failover) => failover.add_devices(builder, config.cores),
-        None => builder.build().map(Leased::Always).collect(),
+        None => builder.build().map(LeasedProtocol::Always).collect(),
     });
     // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
     let (mut relays, shared, snapshot) = create_relays(&config, &metrics);
-    let absence = history::begin_absence(&config, &mut relays);
+    let absence = history::begin_history_gap(&config, &mut relays);
     let absence = absence.map(|absence| (absence, (0..config.cores).map(|core| metrics.core(core)).collect()));
     let history = history.map(|database| {
         history::start(database, &config, (&mut relays, &shared), (bound.address(), bound.poster()), &metrics)
@@ -172,10 +172,10 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let poster = bound.poster();
     let engine = bound.start(|_| {
         let relay = relays.next().expect("there should be one relay for each core");
-        let sessions = sessions.next().unwrap_or(Leased::Disabled);
-        let devices = device_cores.next().unwrap_or(Leased::Disabled);
+        let sessions = sessions.next().unwrap_or(LeasedProtocol::Disabled);
+        let devices = device_cores.next().unwrap_or(LeasedProtocol::Disabled);
         let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions, devices));
-        gateway.watched(inquiries.next()).with_auth(&reloader.auth).with_description(DescribedListener::Main)
+        gateway.with_admin_queries(inquiries.next()).with_auth(&reloader.auth).with_openapi(DescribedListener::Main)
     })?;
     let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &shutdown));
     let lease = lease.transpose().inspect_err(|_| engine.handle().stop())?;
@@ -184,7 +184,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     });
     let watchdog = watchdog.transpose().inspect_err(|_| engine.handle().stop())?;
     cluster.await_refill();
-    shutdown.vitals.enter(LifePhase::Serving);
+    shutdown.vitals.enter_phase(LifePhase::Serving);
     log_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
     Ok(StartedRelay {
         engine,
@@ -204,9 +204,9 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
 }
 
 /// Binds the configured address, or adopts the sockets that the service manager passed.
-fn bind(config: &Config, passed: Vec<TcpListener>, metrics: &Metrics) -> Result<Bound<AllMail>, Box<dyn Error>> {
+fn bind(config: &Config, passed: Vec<TcpListener>, metrics: &Metrics) -> Result<BoundEngine<AllMail>, Box<dyn Error>> {
     let is_passed = !passed.is_empty();
-    if let Some(address) = manager::public_address(&passed).filter(|_| config.full_access().is_none()) {
+    if let Some(address) = systemd::public_address(&passed).filter(|_| config.full_access_token().is_none()) {
         tracing::warn!(
             "listening on {address} without AEP_TOKEN: anyone who can reach it can publish and read all events"
         );
@@ -216,7 +216,7 @@ fn bind(config: &Config, passed: Vec<TcpListener>, metrics: &Metrics) -> Result<
     let (limits, is_watched) = (config.limits.clone(), config.admin.is_some());
     let bound = Engine::bind(EngineConfig { port, cores: config.cores, limits, is_watched }, metrics)?;
     let mut bound = bound.with_listeners(passed)?;
-    io_uring::choose(&mut bound, config.io_uring);
+    io_uring::apply_setting(&mut bound, config.io_uring);
     if let Some(warning) = config.container_warning().filter(|_| !is_passed) {
         tracing::warn!("{warning}");
     }
@@ -249,12 +249,12 @@ fn create_metrics(config: &Config) -> Metrics {
         (true, RELOAD),
     ];
     let threads: Vec<&str> = threads.into_iter().filter(|(runs, _)| *runs).map(|(_, thread)| thread).collect();
-    Metrics::with_threads(config.cores, &threads).within(&config.limits)
+    Metrics::with_threads(config.cores, &threads).with_limits(&config.limits)
 }
 
 fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {
     GatewayConfig {
-        access: Access::new(config.full_access().cloned()),
+        access: Access::new(config.full_access_token().cloned()),
         origins: config.origins.clone(),
         hosts: config.hosts.clone(),
         exposition: config.metrics.then(|| metrics.clone()),
@@ -273,13 +273,13 @@ struct SnapshotTarget {
 /// events of the snapshot.
 fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>, Option<SnapshotTarget>) {
     let buffers_path = config.snapshot.as_ref().filter(|_| config.history.is_none());
-    let (control, principals) = (config.full_access().is_some(), Arc::clone(metrics.principals()));
+    let (control, principals) = (config.full_access_token().is_some(), Arc::clone(metrics.principals()));
     let shared = Arc::new(Shared::with_principals(config.limits.clone(), config.cores, control, principals));
     let (sender, directories) = unbounded();
     let relay = |core: u16| {
         let mut relay = Relay::new(CoreId(core), Arc::clone(&shared), metrics.core(usize::from(core)));
         if buffers_path.is_some() {
-            relay.owner_mut().leave_to(sender.clone());
+            relay.owner_mut().set_snapshot_sender(sender.clone());
         }
         relay
     };
@@ -322,7 +322,7 @@ fn log_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAd
 }
 
 /// An inter-core message of any protocol.
-type AllMail = OneOf<RelayMail, TermMail<SessionMail>, TermMail<DeviceMail>>;
+type AllMail = OneOf<RelayMail, LeaseTermMail<SessionMail>, LeaseTermMail<DeviceMail>>;
 
 struct ShutdownReport {
     outcome: Outcome,

@@ -81,16 +81,16 @@ fn figure(report: &Value, name: &str) -> f64 {
 
 /// Runs it; its status, figures and stderr.
 fn run(command: &mut Command) -> (Option<i32>, Value, String) {
-    outcome(command.output().unwrap())
+    parse_output(command.output().unwrap())
 }
 
-fn outcome(output: Output) -> (Option<i32>, Value, String) {
+fn parse_output(output: Output) -> (Option<i32>, Value, String) {
     let Output { status, stdout, stderr } = output;
     let report: Value = serde_json::from_slice(&stdout).unwrap_or_default();
     (status.code(), report, String::from_utf8(stderr).unwrap())
 }
 
-fn sound(arguments: &[&str], relay: &Relay) -> Value {
+fn run_expecting_pass(arguments: &[&str], relay: &Relay) -> Value {
     let (status, report, stderr) = run(&mut aep_load(arguments, relay.address(), "aep"));
     assert_eq!(status, Some(0), "{arguments:?}: {stderr}{report:#}");
     assert_eq!(report["sound"], true);
@@ -98,12 +98,12 @@ fn sound(arguments: &[&str], relay: &Relay) -> Value {
 }
 
 #[test]
-fn every_scenario_finds_the_relay_sound() {
-    let relay = Relay::plain();
+fn every_scenario_passes_against_the_relay() {
+    let relay = Relay::start_default();
     let pid = relay.pid().to_string();
     let fanout =
         ["fanout", "--consumers", "10", "--binding", "mix", "--publishers", "3", "--events", "300", "--batch", "7"];
-    let figures = sound(&[&fanout[..], &["--pid", &pid]].concat(), &relay);
+    let figures = run_expecting_pass(&[&fanout[..], &["--pid", &pid]].concat(), &relay);
     assert_eq!(
         (&figures["published"], &figures["delivered"], &figures["lost"]),
         (&300.into(), &3000.into(), &0.into())
@@ -111,25 +111,32 @@ fn every_scenario_finds_the_relay_sound() {
     assert!(figures["server_cpu_us_per_delivery"].as_f64().unwrap() > 0.0, "{figures:#}");
     assert!(figures["latency_p99_us"].as_f64().unwrap() > 0.0, "{figures:#}");
 
-    let figures = sound(&["fanout", "--consumers", "6", "--filter", "2", "--events", "60", "--window", "1"], &relay);
+    let figures =
+        run_expecting_pass(&["fanout", "--consumers", "6", "--filter", "2", "--events", "60", "--window", "1"], &relay);
     assert_eq!((&figures["published"], &figures["delivered"]), (&60.into(), &60.into()));
 
-    let figures = sound(&["fanout", "--consumers", "2", "--publish", "ws", "--events", "50", "--rate", "2000"], &relay);
+    let figures = run_expecting_pass(
+        &["fanout", "--consumers", "2", "--publish", "ws", "--events", "50", "--rate", "2000"],
+        &relay,
+    );
     assert_eq!(figures["delivered"], 100);
 
-    let figures = sound(&["ingest", "--events", "500", "--batch", "100"], &relay);
+    let figures = run_expecting_pass(&["ingest", "--events", "500", "--batch", "100"], &relay);
     assert_eq!(figures["published"], 500);
 
-    let figures = sound(&["connect", "--consumers", "20", "--binding", "mix", "--hold", "1ms"], &relay);
+    let figures = run_expecting_pass(&["connect", "--consumers", "20", "--binding", "mix", "--hold", "1ms"], &relay);
     assert_eq!(figures["opened"], 20);
 
     let cutting = ["resume", "--consumers", "4", "--binding", "mix", "--preload", "50", "--cut-every", "20"];
-    let figures = sound(&[&cutting[..], &["--events", "200", "--window", "20"]].concat(), &relay);
+    let figures = run_expecting_pass(&[&cutting[..], &["--events", "200", "--window", "20"]].concat(), &relay);
     assert_eq!((&figures["replayed"], &figures["delivered"]), (&200.into(), &1000.into()));
     assert_eq!(figures["latencies"], 4 * 200, "those of the replay are none");
     assert!(figures["cuts_and_resumes"].as_u64().unwrap() >= 4 * 5, "{figures:#}");
 
-    let figures = sound(&["idle-match", "--subscriptions", "50", "--per-connection", "20", "--events", "100"], &relay);
+    let figures = run_expecting_pass(
+        &["idle-match", "--subscriptions", "50", "--per-connection", "20", "--events", "100"],
+        &relay,
+    );
     assert_eq!((&figures["delivered"], &figures["damaged"]), (&0.into(), &0.into()));
     assert!(figures["lost"].is_null(), "what was not to come cannot be lost: {figures:#}");
 }
@@ -146,14 +153,14 @@ fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
         command.args(["--publish", publishing, "--target", &format!("{scheme}://{}", relay.address())]);
         let (_, _, stderr) = run(command.env_remove("AEP_TOKEN").env_remove("AEP_TLS_CA"));
         assert!(stderr.contains("invalid peer certificate"), "{stderr}");
-        let (status, report, stderr) = run(command.env("AEP_TLS_CA", Certificate::ca()));
+        let (status, report, stderr) = run(command.env("AEP_TLS_CA", Certificate::ca_path()));
         assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &2400.into()), "{stderr}");
     }
 }
 
 /// Text and page of a run, which is sound.
-fn told(arguments: &[&str], relay: &Relay) -> [String; 2] {
-    let path = support::system_scratch("load.html");
+fn text_and_html_reports(arguments: &[&str], relay: &Relay) -> [String; 2] {
+    let path = support::system_scratch_path("load.html");
     let (target, pid) = (format!("http://{}", relay.address()), relay.pid().to_string());
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
     command.args(arguments).args(["--target", &target, "--pid", &pid, "--report", path.to_str().unwrap()]);
@@ -165,7 +172,7 @@ fn told(arguments: &[&str], relay: &Relay) -> [String; 2] {
 }
 
 /// The least, the value and the greatest of a ratio: "1.02 ×   (0.97–1.08)".
-fn ratio(text: &str, label: &str) -> [f64; 3] {
+fn parse_ratio(text: &str, label: &str) -> [f64; 3] {
     let line = text.lines().find(|line| line.trim_start().starts_with(label)).unwrap();
     let numbers = line.rsplit_once("without").unwrap().1.replace(['×', '(', '–', ')'], " ");
     let numbers: Vec<f64> = numbers.split_whitespace().map(|number| number.parse().unwrap()).collect();
@@ -173,13 +180,13 @@ fn ratio(text: &str, label: &str) -> [f64; 3] {
 }
 
 #[test]
-fn scenarios_of_two_runs_show_both_and_how_far_their_ratio_spreads() {
-    let relay = Relay::plain();
+fn two_run_scenarios_report_both_runs_and_the_range_of_their_ratio() {
+    let relay = Relay::start_default();
     // Long enough for several slices.
     let pace = ["--rate", "100", "--events", "150", "--duration", "2m", "--patience", "20s"];
     let idle = ["idle-match", "--subscriptions", "50", "--per-connection", "20"];
-    let [text, page] = told(&[&idle[..], &pace].concat(), &relay);
-    let [least, value, greatest] = ratio(&text, "cpu, with / without");
+    let [text, page] = text_and_html_reports(&[&idle[..], &pace].concat(), &relay);
+    let [least, value, greatest] = parse_ratio(&text, "cpu, with / without");
     assert!(least <= value && value <= greatest, "{text}");
     assert!(text.ends_with("no deliveries to check\n") && !text.contains("lost"), "{text}");
     assert_eq!(page.matches("<figcaption>Response time by percentile<").count(), 1);
@@ -187,8 +194,8 @@ fn scenarios_of_two_runs_show_both_and_how_far_their_ratio_spreads() {
         assert_eq!(page.matches(&format!("</svg> {run}")).count(), 2, "{run}: {page}");
     }
 
-    let [text, page] = told(&[&["slow", "--consumers", "10"][..], &pace].concat(), &relay);
-    let [least, value, greatest] = ratio(&text, "p99, with / without");
+    let [text, page] = text_and_html_reports(&[&["slow", "--consumers", "10"][..], &pace].concat(), &relay);
+    let [least, value, greatest] = parse_ratio(&text, "p99, with / without");
     assert!(least <= value && value <= greatest, "{text}");
     for run in ["none stalled", "some stalled"] {
         assert_eq!(page.matches(&format!("</svg> {run}")).count(), 2, "{run}: {page}");
@@ -196,10 +203,10 @@ fn scenarios_of_two_runs_show_both_and_how_far_their_ratio_spreads() {
 }
 
 #[test]
-fn the_report_is_one_page() {
-    let relay = Relay::plain();
-    let path = support::system_scratch("load.html");
-    sound(&["fanout", "--consumers", "2", "--events", "20", "--report", path.to_str().unwrap()], &relay);
+fn the_html_report_shows_the_verdict_and_the_supported_percentiles() {
+    let relay = Relay::start_default();
+    let path = support::system_scratch_path("load.html");
+    run_expecting_pass(&["fanout", "--consumers", "2", "--events", "20", "--report", path.to_str().unwrap()], &relay);
     let page = std::fs::read_to_string(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
     assert!(page.contains("<strong>PASSED</strong> <span>nothing lost"), "{page}");
@@ -208,20 +215,20 @@ fn the_report_is_one_page() {
 }
 
 #[test]
-fn a_page_that_cannot_be_written_is_found_out_before_the_run() {
+fn an_unwritable_html_report_path_fails_before_the_run() {
     let gone = free_address();
     let (status, _, stderr) = run(&mut aep_load(&["fanout", "--report", "/nonexist/x.html"], gone, "aep"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("/nonexist/x.html"), "{stderr}");
 
-    let path = support::system_scratch("load-none.html");
+    let path = support::system_scratch_path("load-none.html");
     let (status, ..) = run(&mut aep_load(&["fanout", "--report", path.to_str().unwrap()], gone, "aep"));
     assert_eq!((status, path.exists()), (Some(2), false), "no page of a run that was not made");
 }
 
 #[test]
-fn figures_are_printed_though_their_page_cannot_be_written() {
-    let relay = Relay::plain();
+fn figures_are_printed_even_if_writing_the_html_report_fails() {
+    let relay = Relay::start_default();
     // It can be opened, and written never.
     let arguments = ["fanout", "--consumers", "2", "--events", "20", "--report", "/dev/full"];
     let (status, report, stderr) = run(&mut aep_load(&arguments, relay.address(), "aep"));
@@ -230,7 +237,7 @@ fn figures_are_printed_though_their_page_cannot_be_written() {
 }
 
 /// A run that would take long, of which something was measured already.
-fn under_way(arguments: &[&str], relay: &Relay) -> Child {
+fn start_long_run(arguments: &[&str], relay: &Relay) -> Child {
     let mut command = aep_load(arguments, relay.address(), "aep");
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_until("events were published", || relay.metric("events_in", "") >= 20);
@@ -241,7 +248,7 @@ fn under_way(arguments: &[&str], relay: &Relay) -> Child {
 const LONG: [&str; 9] = ["fanout", "--consumers", "2", "--rate", "200", "--window", "1", "--duration", "10m"];
 
 fn assert_incomplete(child: Child, why: &str) {
-    let (status, report, stderr) = outcome(child.wait_with_output().unwrap());
+    let (status, report, stderr) = parse_output(child.wait_with_output().unwrap());
     assert_eq!(status, Some(2), "{stderr}{report:#}");
     assert!(stderr.contains("incomplete"), "{stderr}");
     let said = report["incomplete"].as_str().unwrap();
@@ -254,10 +261,10 @@ fn assert_incomplete(child: Child, why: &str) {
 }
 
 #[test]
-fn an_interrupted_run_tells_what_was_measured() {
+fn an_interrupted_run_reports_partial_results() {
     for signal in ["INT", "TERM"] {
-        let relay = Relay::plain();
-        let child = under_way(&LONG, &relay);
+        let relay = Relay::start_default();
+        let child = start_long_run(&LONG, &relay);
         let sent = Command::new("sh").arg("-c").arg(format!("kill -{signal} {}", child.id())).status().unwrap();
         assert!(sent.success());
         assert_incomplete(child, "interrupted");
@@ -265,15 +272,15 @@ fn an_interrupted_run_tells_what_was_measured() {
 }
 
 #[test]
-fn a_run_whose_server_ends_tells_what_was_measured() {
-    let mut relay = Relay::plain();
-    let child = under_way(&LONG, &relay);
+fn a_run_whose_server_exits_reports_partial_results() {
+    let mut relay = Relay::start_default();
+    let child = start_long_run(&LONG, &relay);
     relay.kill();
     assert_incomplete(child, "a connection used for publishing");
 }
 
 /// Starts a server that accepts one event, and then stops listening and closes its connections.
-fn dying_server() -> SocketAddr {
+fn start_dying_server() -> SocketAddr {
     let address = free_address();
     let listener = TcpListener::bind(address).unwrap();
     let open = Arc::new(Mutex::new(Vec::<TcpStream>::new()));
@@ -287,7 +294,7 @@ fn dying_server() -> SocketAddr {
                 socket2::SockRef::from(&listener).shutdown(Shutdown::Both).unwrap();
                 open.lock().unwrap().iter().skip(2).for_each(|one| _ = one.shutdown(Shutdown::Both));
             };
-            thread::spawn(move || forget(stream, die));
+            thread::spawn(move || serve_and_discard_events(stream, die));
         }
     });
     address
@@ -298,33 +305,33 @@ fn a_run_is_incomplete_if_its_server_dies_between_a_response_and_the_deliveries(
     // The server dies while the window holds the next event back, or after the last event.
     for (pace, why) in [("--window 1", "a connection used for publishing"), ("--events 1 --patience 5s", "listening")] {
         let arguments: Vec<_> = "fanout --consumers 2 --warmup 0s".split(' ').chain(pace.split(' ')).collect();
-        let (status, report, stderr) = run(&mut aep_load(&arguments, dying_server(), "bare"));
+        let (status, report, stderr) = run(&mut aep_load(&arguments, start_dying_server(), "bare"));
         assert_eq!((status, &report["sound"]), (Some(2), &Value::Null), "{stderr}{report:#}");
         assert!(report["incomplete"].to_string().contains(why), "{stderr}{report:#}");
     }
 }
 
 #[test]
-fn a_server_that_ends_while_connections_are_held_is_no_faulty_one() {
+fn a_server_exit_during_the_idle_phase_makes_the_run_incomplete_not_failed() {
     let mut relay = Relay::start(|options| _ = options.env("AEP_CORES", 1));
     let mut command = aep_load(&["connect", "--consumers", "5", "--hold", "10m"], relay.address(), "aep");
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    wait_until("all are subscribed", || relay.count("subscribers") == 5);
+    wait_until("all are subscribed", || relay.health_count("subscribers") == 5);
     // The count rises before the confirmations are written. The only core writes them before it serves a later request.
     relay.health();
     relay.kill();
-    let (status, report, stderr) = outcome(child.wait_with_output().unwrap());
+    let (status, report, stderr) = parse_output(child.wait_with_output().unwrap());
     assert_eq!((status, &report["sound"]), (Some(2), &Value::Null), "{stderr}{report:#}");
     assert!(report["incomplete"].as_str().unwrap().contains("ended every connection"), "{report:#}");
 }
 
 #[test]
-fn a_preload_is_what_the_server_keeps_at_most() {
+fn a_preload_larger_than_the_replay_buffer_is_rejected() {
     let relay = Relay::start(|options| {
         options.env("AEP_BUFFER", 10);
     });
     let resume = ["resume", "--consumers", "3", "--cut-every", "0", "--publishers", "2", "--sessions", "3"];
-    let figures = sound(&[&resume[..], &["--preload", "30"]].concat(), &relay);
+    let figures = run_expecting_pass(&[&resume[..], &["--preload", "30"]].concat(), &relay);
     assert_eq!(figures["replayed"], 90);
     let (status, _, stderr) = run(&mut aep_load(&[&resume[..], &["--preload", "31"]].concat(), relay.address(), "aep"));
     assert_eq!(status, Some(2));
@@ -333,7 +340,7 @@ fn a_preload_is_what_the_server_keeps_at_most() {
 
 #[test]
 fn a_run_that_would_measure_nothing_is_refused() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for (arguments, why) in [
         (&["resume", "--cut-every", "0"][..], "--preload"),
         (&["ingest", "--size", "20"][..], "--size: must be at least"),
@@ -345,7 +352,7 @@ fn a_run_that_would_measure_nothing_is_refused() {
 }
 
 #[test]
-fn slow_says_whether_anybody_was_too_slow() {
+fn slow_scenario_notes_when_the_load_fills_no_queue() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 65536);
     });
@@ -362,7 +369,7 @@ fn slow_says_whether_anybody_was_too_slow() {
 }
 
 #[test]
-fn a_server_that_is_absent_or_refuses_is_said_so() {
+fn an_unreachable_or_rejecting_server_is_reported() {
     let gone = free_address();
     let (status, _, stderr) = run(&mut aep_load(&["fanout"], gone, "aep"));
     assert_eq!(status, Some(2));
@@ -387,15 +394,16 @@ fn a_server_that_is_absent_or_refuses_is_said_so() {
 
 #[test]
 #[cfg_attr(not(feature = "load"), ignore = "needs --features load")]
-fn the_bare_loop_delivers_broadcasts_and_single_sessions_over_every_transport() {
+fn the_baseline_server_delivers_broadcasts_and_single_sessions_over_every_transport() {
     /// Stops the server even if an assertion fails.
-    struct Bare(Child);
-    impl Drop for Bare {
+    struct BareServerProcess(Child);
+    impl Drop for BareServerProcess {
         fn drop(&mut self) {
             let _may_have_exited = self.0.kill().and_then(|()| self.0.wait());
         }
     }
-    let mut bare = Bare(Command::new(baseline_program("aep-bare")).stdout(Stdio::piped()).spawn().unwrap());
+    let mut bare =
+        BareServerProcess(Command::new(baseline_program("aep-bare")).stdout(Stdio::piped()).spawn().unwrap());
     let startup = BufReader::new(bare.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let address = startup.rsplit('/').next().unwrap().parse().unwrap();
     for (filter, publish, delivered) in [("one", "http", 60), ("2", "ws", 120), ("all", "http", 360)] {
@@ -407,8 +415,8 @@ fn the_bare_loop_delivers_broadcasts_and_single_sessions_over_every_transport() 
 }
 
 #[test]
-fn a_server_that_loses_events_is_faulty() {
-    let server = forgetful_server();
+fn a_server_that_loses_events_fails_the_run() {
+    let server = start_discarding_server();
     let arguments = ["fanout", "--consumers", "2", "--events", "5", "--patience", "1s"];
     let (status, report, stderr) = run(&mut aep_load(&arguments, server, "bare"));
     assert_eq!(status, Some(1), "{stderr}{report:#}");
@@ -416,7 +424,7 @@ fn a_server_that_loses_events_is_faulty() {
 }
 
 /// What the generator says of one consumer's ten events that came through a proxy with this fault.
-fn through(fault: Fault, binding: &str, relay: &Relay) -> (Option<i32>, Value, String) {
+fn run_through_faulty_proxy(fault: Fault, binding: &str, relay: &Relay) -> (Option<i32>, Value, String) {
     let arguments = ["fanout", "--consumers", "1", "--binding", binding, "--events", "10", "--batch", "10"];
     // The generator waits for missing events until this timeout, which also applies to the relay's responses.
     let patience = if accounts_for_every_event(fault) { "20s" } else { "1s" };
@@ -434,13 +442,13 @@ fn accounts_for_every_event(fault: Fault) -> bool {
 }
 
 #[test]
-fn a_proxy_that_changes_nothing_or_announces_what_it_leaves_out_is_sound() {
-    let relay = Relay::plain();
+fn a_proxy_that_changes_nothing_or_announces_its_drops_passes() {
+    let relay = Relay::start_default();
     for binding in ["sse", "ws"] {
         for (fault, delivered) in
             [(Fault::None, 10), (Fault::LeftOut { lost: 1, said: 1 }, 9), (Fault::LeftOut { lost: 4, said: 4 }, 6)]
         {
-            let (status, report, stderr) = through(fault, binding, &relay);
+            let (status, report, stderr) = run_through_faulty_proxy(fault, binding, &relay);
             assert_eq!((status, &report["sound"]), (Some(0), &true.into()), "{fault:?}, {binding}: {stderr}{report:#}");
             assert_eq!(report["figures"]["delivered"], delivered, "{fault:?}, {binding}");
         }
@@ -448,7 +456,7 @@ fn a_proxy_that_changes_nothing_or_announces_what_it_leaves_out_is_sound() {
 }
 
 #[test]
-fn every_fault_of_a_proxy_is_found_and_named() {
+fn every_fault_injected_by_a_proxy_is_detected_and_named() {
     let both = [
         (Fault::Bit("\"id\":\"", 0), "damaged"),
         (Fault::Bit("\"id\":\"", 11), "damaged"),
@@ -501,9 +509,9 @@ fn every_fault_of_a_proxy_is_found_and_named() {
         for cases in cases.chunks(cases.len().div_ceil(10)) {
             scope.spawn(move || {
                 // Its own, so that it carries no other run's events.
-                let relay = Relay::plain();
+                let relay = Relay::start_default();
                 for &(binding, &(fault, what)) in cases {
-                    let (status, report, stderr) = through(fault, binding, &relay);
+                    let (status, report, stderr) = run_through_faulty_proxy(fault, binding, &relay);
                     assert_eq!(status, Some(1), "{fault:?}, {binding}: {stderr}{report:#}");
                     let faults = report["faults"].to_string();
                     assert!(faults.contains(what), "{fault:?}, {binding}: {faults}");
@@ -514,18 +522,18 @@ fn every_fault_of_a_proxy_is_found_and_named() {
 }
 
 /// Accepts every event and delivers none.
-fn forgetful_server() -> SocketAddr {
+fn start_discarding_server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
         for stream in listener.incoming() {
-            thread::spawn(move || forget(stream.unwrap(), || {}));
+            thread::spawn(move || serve_and_discard_events(stream.unwrap(), || {}));
         }
     });
     address
 }
 
-fn forget(mut stream: TcpStream, after_event: impl Fn()) {
+fn serve_and_discard_events(mut stream: TcpStream, after_event: impl Fn()) {
     let mut input = BufReader::new(stream.try_clone().unwrap());
     loop {
         let mut lines = Vec::new();
@@ -562,7 +570,7 @@ fn forget(mut stream: TcpStream, after_event: impl Fn()) {
 fn the_published_charts_are_drawn_from_the_published_results() {
     for name in ["1000-consumers/compare", "latency"] {
         let published = |kind: &str| format!("{}/perf/results/{name}.{kind}", env!("CARGO_MANIFEST_DIR"));
-        let path = support::system_scratch("chart.svg");
+        let path = support::system_scratch_path("chart.svg");
         let drawn = Command::new(baseline_program("aep-chart")).arg(published("json")).arg(&path).status();
         assert!(drawn.unwrap().success());
         let chart = std::fs::read_to_string(&path).unwrap();
@@ -573,7 +581,7 @@ fn the_published_charts_are_drawn_from_the_published_results() {
 
 #[test]
 fn connections_are_spread_over_several_targets() {
-    let relays = [Relay::plain(), Relay::plain()];
+    let relays = [Relay::start_default(), Relay::start_default()];
     let targets = relays.each_ref().map(|relay| format!("http://{}", relay.address())).join(",");
     let load = |scenario: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));

@@ -43,13 +43,13 @@ pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
     #[command(flatten)]
-    pub(crate) common: Common,
+    pub(crate) common: CommonArgs,
 }
 
 /// Options for every scenario.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Common options")]
-pub(crate) struct Common {
+pub(crate) struct CommonArgs {
     /// Server to test: an http or https URL, or unix:/PATH. To trust a private CA, set AEP_TLS_CA to its PEM file.
     /// For a cluster, separate the URLs with commas; connections are spread over them, and a consumer moves to the
     /// next URL each time it reconnects
@@ -60,8 +60,8 @@ pub(crate) struct Common {
     #[arg(long, global = true, value_name = "ADDRESSES", value_delimiter = ',')]
     pub(crate) source: Vec<IpAddr>,
     /// Type of server to test
-    #[arg(long, global = true, value_enum, default_value_t = Kind::Aep)]
-    pub(crate) kind: Kind,
+    #[arg(long, global = true, value_enum, default_value_t = ServerKind::Aep)]
+    pub(crate) kind: ServerKind,
     /// Start every session name with this text, for a token that is limited to a session prefix
     #[arg(long, global = true, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     #[arg(value_parser = parse_prefix)]
@@ -98,7 +98,7 @@ pub(crate) struct Common {
     pub(crate) progress: Progress,
 }
 
-impl Common {
+impl CommonArgs {
     /// Returns whether a signal or the deadline has ended the run.
     pub(crate) fn is_interrupted(&self) -> bool {
         self.is_signalled() || self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
@@ -118,7 +118,7 @@ fn parse_prefix(text: &str) -> Result<String, &'static str> {
 
 /// The type of server under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Kind {
+pub(crate) enum ServerKind {
     /// An AEP relay
     Aep,
     /// The AEP reference relay, which runs on Node.js
@@ -236,8 +236,8 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
         per_connection: u32,
         /// Event attribute that the subscriptions filter on
-        #[arg(long, value_enum, default_value_t = Shape::Session)]
-        shape: Shape,
+        #[arg(long, value_enum, default_value_t = FilterAttribute::Session)]
+        shape: FilterAttribute,
     },
     /// Combine the latencies of several runs, from the files that --histograms wrote
     #[command(after_help = "Example:\n  aep-load merge east.hlog west.hlog --p99 50ms")]
@@ -277,31 +277,31 @@ pub(crate) struct SessionArgs {
 
 impl SessionArgs {
     /// Returns the options that control tracked delivery.
-    pub(crate) fn tracking(&self) -> session::Tracking {
-        session::Tracking { tracked: self.tracked, ack_delay: self.ack_delay, ack_loss: self.ack_loss }
+    pub(crate) fn tracking(&self) -> session::TrackingOptions {
+        session::TrackingOptions { tracked: self.tracked, ack_delay: self.ack_delay, ack_loss: self.ack_loss }
     }
 
     /// Returns the total number of streams.
-    pub(crate) fn connections(&self) -> u64 {
+    pub(crate) fn connection_count(&self) -> u64 {
         u64::from(self.subscribers.max(1)) * u64::from(self.streams)
     }
 
     /// Validates these options together with `pace`.
-    pub(crate) fn check(&self, pace: &PaceArgs) -> Result<(), Failure> {
+    pub(crate) fn validate(&self, pace: &PaceArgs) -> Result<(), Failure> {
         for (name, share) in [("--tracked", self.tracked), ("--ack-loss", self.ack_loss)] {
             if !(0.0..=1.0).contains(&share) {
                 return Err(Failure::Usage(format!("{name}: must be between 0 and 1")));
             }
         }
         let strands = u64::from(pace.publishers) * u64::from(session::STRANDS);
-        if self.connections() * strands > TRACKED_PAIRS_MAX {
+        if self.connection_count() * strands > TRACKED_PAIRS_MAX {
             return Err(Failure::Usage(
                 "aep-load cannot track this many streams and publishers; lower --subscribers, --streams or \
                  --publishers"
                     .into(),
             ));
         }
-        pace.check(session::event_bytes_min(self.tracking(), pace.publishers))
+        pace.validate(session::event_bytes_min(self.tracking(), pace.publishers))
     }
 }
 
@@ -378,16 +378,16 @@ pub(crate) struct DeviceArgs {
 
 impl DeviceArgs {
     /// Returns the total number of devices.
-    pub(crate) fn connections(&self) -> u64 {
+    pub(crate) fn connection_count(&self) -> u64 {
         u64::from(self.accounts) * (u64::from(self.desktops) + u64::from(self.phones))
     }
 
     /// Validates these options for a server of this kind.
-    pub(crate) fn check(&self, kind: Kind) -> Result<(), Failure> {
+    pub(crate) fn validate(&self, kind: ServerKind) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
         let is_relay = match kind {
-            Kind::Aep => true,
-            Kind::Bare => false,
+            ServerKind::Aep => true,
+            ServerKind::Bare => false,
             _ => return usage("the devices scenario requires --kind aep or --kind bare"),
         };
         if ![self.updates, self.drops].iter().all(|rate| (0.0..1e6).contains(rate)) {
@@ -422,7 +422,7 @@ impl DeviceArgs {
 
 /// The attribute that a filter restricts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Shape {
+pub(crate) enum FilterAttribute {
     /// Each subscription filters on a different session
     Session,
     /// Each subscription filters on a different agent
@@ -433,8 +433,8 @@ pub(crate) enum Shape {
     Subject,
 }
 
-impl Shape {
-    pub(crate) fn attribute(self) -> &'static str {
+impl FilterAttribute {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Session => "session",
             Self::Agent => "agent",
@@ -457,7 +457,7 @@ pub(crate) enum Binding {
 
 /// The transport of publishers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Publishing {
+pub(crate) enum PublishTransport {
     Http,
     Ws,
 }
@@ -517,7 +517,7 @@ pub(crate) struct BackgroundConsumerArgs {
 
 impl BackgroundConsumerArgs {
     /// Returns how many consumers join if the run takes its whole `--duration`.
-    pub(crate) fn joining(&self, pace: &PaceArgs) -> u32 {
+    pub(crate) fn joining_count(&self, pace: &PaceArgs) -> u32 {
         (self.joins.unwrap_or(0.0) * pace.duration.as_secs_f64()).ceil() as u32
     }
 }
@@ -557,7 +557,7 @@ pub(crate) struct PaceArgs {
 
 impl PaceArgs {
     /// Validates these options. `least` is the minimum event size in bytes.
-    fn check(&self, least: usize) -> Result<(), Failure> {
+    fn validate(&self, least: usize) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
         if self.size > EVENT_BYTES_MAX {
             return usage("--size: must be at most 16 MiB");
@@ -581,8 +581,8 @@ pub(crate) struct LoadArgs {
     #[command(flatten)]
     pub(crate) pace: PaceArgs,
     /// Transport that publishers use
-    #[arg(long, value_enum, default_value_t = Publishing::Http)]
-    pub(crate) publish: Publishing,
+    #[arg(long, value_enum, default_value_t = PublishTransport::Http)]
+    pub(crate) publish: PublishTransport,
     /// Number of sessions (default: one per publisher, or as many as --trace has or --filter needs)
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) sessions: Option<u32>,
@@ -610,7 +610,11 @@ impl LoadArgs {
     }
 
     /// Validates these options and returns the number of sessions to publish to.
-    pub(crate) fn sessions_for(&self, consumers: Option<&ConsumerArgs>, session_prefix: &str) -> Result<u32, Failure> {
+    pub(crate) fn validated_session_count(
+        &self,
+        consumers: Option<&ConsumerArgs>,
+        session_prefix: &str,
+    ) -> Result<u32, Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
         let needed = match consumers.map(|consumers| (consumers.filter, consumers.consumers)) {
             Some((Filter::Sessions(count), consumers)) => count.saturating_mul(consumers).min(1_000_000),
@@ -637,7 +641,7 @@ impl LoadArgs {
             return usage("--type: an event type must contain a dot, as in tool.output");
         }
         let least = if self.trace.is_some() { 0 } else { event_bytes_min(sessions, self.attributes(session_prefix)) };
-        self.pace.check(least)?;
+        self.pace.validate(least)?;
         Ok(sessions)
     }
 }
@@ -646,18 +650,18 @@ impl LoadArgs {
 mod tests {
     use super::*;
 
-    fn fanout(arguments: &[&str]) -> Result<u32, Failure> {
+    fn fanout_session_count(arguments: &[&str]) -> Result<u32, Failure> {
         let arguments = Arguments::parse_from([&["aep-load", "fanout"], arguments].concat());
         let Command::Fanout { consumers, load, .. } = arguments.command else { unreachable!() };
-        load.sessions_for(Some(&consumers), "")
+        load.validated_session_count(Some(&consumers), "")
     }
 
     #[test]
-    fn sessions_follow_from_publishers_and_filters() {
-        assert_eq!(fanout(&["--publishers", "3"]).unwrap(), 3);
-        assert_eq!(fanout(&["--filter", "one", "--consumers", "40"]).unwrap(), 40);
-        assert_eq!(fanout(&["--filter", "3", "--consumers", "40"]).unwrap(), 120);
-        assert_eq!(fanout(&["--filter", "3", "--sessions", "10"]).unwrap(), 10);
+    fn session_count_is_derived_from_publishers_and_filters() {
+        assert_eq!(fanout_session_count(&["--publishers", "3"]).unwrap(), 3);
+        assert_eq!(fanout_session_count(&["--filter", "one", "--consumers", "40"]).unwrap(), 40);
+        assert_eq!(fanout_session_count(&["--filter", "3", "--consumers", "40"]).unwrap(), 120);
+        assert_eq!(fanout_session_count(&["--filter", "3", "--sessions", "10"]).unwrap(), 10);
     }
 
     #[test]
@@ -671,7 +675,7 @@ mod tests {
             &["--size", "50", "--batch", "1"],
             &["--consumers", "100000", "--sessions", "1000"],
         ] {
-            assert!(fanout(bad).is_err(), "{bad:?}");
+            assert!(fanout_session_count(bad).is_err(), "{bad:?}");
         }
     }
 
@@ -681,17 +685,17 @@ mod tests {
             let common = Arguments::parse_from(arguments).common;
             (common.target, common.kind)
         };
-        assert_eq!(parse(&["aep-load", "ingest"]), ("http://127.0.0.1:8787".into(), Kind::Aep));
-        assert_eq!(parse(&["aep-load", "--target", "http://h:1", "ingest"]), ("http://h:1".into(), Kind::Aep));
+        assert_eq!(parse(&["aep-load", "ingest"]), ("http://127.0.0.1:8787".into(), ServerKind::Aep));
+        assert_eq!(parse(&["aep-load", "--target", "http://h:1", "ingest"]), ("http://h:1".into(), ServerKind::Aep));
         let behind = ["aep-load", "ingest", "--target", "http://h:1", "--kind", "nchan"];
-        assert_eq!(parse(&behind), ("http://h:1".into(), Kind::Nchan));
+        assert_eq!(parse(&behind), ("http://h:1".into(), ServerKind::Nchan));
     }
 
     #[test]
     fn minimum_size_in_the_error_is_accepted() {
-        let Err(Failure::Usage(what)) = fanout(&["--size", "1"]) else { unreachable!() };
+        let Err(Failure::Usage(what)) = fanout_session_count(&["--size", "1"]) else { unreachable!() };
         let least = what.split(' ').find(|word| word.parse::<usize>().is_ok()).unwrap();
-        assert!(fanout(&["--size", least]).is_ok(), "{what}");
-        assert!(fanout(&["--size", least, "--type", "tool.output.long"]).is_err());
+        assert!(fanout_session_count(&["--size", least]).is_ok(), "{what}");
+        assert!(fanout_session_count(&["--size", least, "--type", "tool.output.long"]).is_err());
     }
 }

@@ -1,9 +1,9 @@
-//! Latencies over the course of a phase: in the same parts as a [`Span`](super::span::Span), to estimate their
+//! Latencies over the course of a phase: in the same parts as a [`PhaseStats`](super::phase_stats::PhaseStats), to estimate their
 //! variation, and for each second.
 
 use hdrhistogram::Histogram;
 
-use super::span::{PARTS, SLICE, nanoseconds};
+use super::phase_stats::{PARTS, SLICE, nanosecond_histogram};
 
 const SECOND_NS: u64 = 1_000_000_000;
 
@@ -16,7 +16,7 @@ pub(crate) struct Latencies {
 
 impl Latencies {
     pub(crate) fn new() -> Self {
-        Self { parts: std::array::from_fn(|_| nanoseconds()), seconds: Vec::new() }
+        Self { parts: std::array::from_fn(|_| nanosecond_histogram()), seconds: Vec::new() }
     }
 
     /// Records a latency for an event that was due at `due` after measurement began. Both are in nanoseconds.
@@ -29,11 +29,11 @@ impl Latencies {
         let slice = due / SLICE.as_nanos() as u64;
         // The histograms resize automatically, so this cannot fail.
         let in_part = self.parts[(slice % PARTS as u64) as usize].record_n(latency, count);
-        let in_second = self.second((due / SECOND_NS) as usize).record_n(latency, count);
+        let in_second = self.histogram_for_second((due / SECOND_NS) as usize).record_n(latency, count);
         debug_assert!(in_part.and(in_second).is_ok());
     }
 
-    fn second(&mut self, index: usize) -> &mut Histogram<u64> {
+    fn histogram_for_second(&mut self, index: usize) -> &mut Histogram<u64> {
         if self.seconds.len() <= index {
             self.seconds.resize_with(index + 1, compact_histogram);
         }
@@ -43,13 +43,13 @@ impl Latencies {
     pub(crate) fn add(&mut self, other: &Self) {
         self.parts.iter_mut().zip(&other.parts).for_each(|(sum, other)| add_histogram(sum, other));
         for (index, second) in other.seconds.iter().enumerate() {
-            add_histogram(self.second(index), second);
+            add_histogram(self.histogram_for_second(index), second);
         }
     }
 
     /// Returns all parts merged.
-    pub(crate) fn whole(&self) -> Histogram<u64> {
-        let mut whole = nanoseconds();
+    pub(crate) fn merged(&self) -> Histogram<u64> {
+        let mut whole = nanosecond_histogram();
         self.parts.iter().for_each(|part| add_histogram(&mut whole, part));
         whole
     }
@@ -60,7 +60,7 @@ impl Latencies {
     }
 
     /// Returns the latencies of each second, up to the last second that has any.
-    pub(crate) fn seconds(&self) -> &[Histogram<u64>] {
+    pub(crate) fn per_second(&self) -> &[Histogram<u64>] {
         &self.seconds
     }
 }
@@ -88,24 +88,24 @@ pub(crate) fn add_histogram(sum: &mut Histogram<u64>, other: &Histogram<u64>) {
 mod tests {
     use super::*;
 
-    fn counts(histograms: &[Histogram<u64>]) -> Vec<u64> {
+    fn sample_counts(histograms: &[Histogram<u64>]) -> Vec<u64> {
         histograms.iter().map(Histogram::len).collect()
     }
 
     #[test]
-    fn latencies_go_to_the_part_and_the_second_in_which_they_were_due() {
+    fn latencies_are_bucketed_by_the_time_their_event_was_due() {
         let mut latencies = Latencies::new();
         let slice = SLICE.as_nanos() as u64;
         for due in [0, slice - 1, slice, 10 * slice] {
             latencies.record(due, 1000);
         }
-        assert_eq!((counts(latencies.parts()), latencies.whole().len()), (vec![3, 1, 0, 0, 0], 4));
-        assert_eq!(counts(latencies.seconds()), [3, 0, 1]);
+        assert_eq!((sample_counts(latencies.parts()), latencies.merged().len()), (vec![3, 1, 0, 0, 0], 4));
+        assert_eq!(sample_counts(latencies.per_second()), [3, 0, 1]);
 
         let mut sum = Latencies::new();
         sum.record(0, 60 * SECOND_NS);
         sum.add(&latencies);
-        assert_eq!(counts(sum.seconds()), [4, 0, 1]);
-        assert!(sum.seconds()[0].max().abs_diff(60 * SECOND_NS) < SECOND_NS * 6 / 10);
+        assert_eq!(sample_counts(sum.per_second()), [4, 0, 1]);
+        assert!(sum.per_second()[0].max().abs_diff(60 * SECOND_NS) < SECOND_NS * 6 / 10);
     }
 }

@@ -1,29 +1,29 @@
 //! The load generator: parses the arguments, runs a [`scenario`] and prints its [`report`].
 //!
-//! A scenario uses a [`rig`] to run [`publishers`] and [`consumers`] against a [`target`], and to measure each phase as
-//! a [`span`]. [`event`] generates and verifies events, [`decode`] parses the server's output, and [`check`] detects
+//! A scenario uses a [`harness`] to run [`publishers`] and [`consumers`] against a [`target`], and to measure each phase as
+//! a [`phase_stats`]. [`event`] generates and verifies events, [`decode`] parses the server's output, and [`delivery_check`] detects
 //! lost, duplicated and reordered events.
 
 mod arguments;
-mod check;
 mod consumers;
 mod decode;
+mod delivery_check;
 mod event;
 mod failure;
+mod harness;
 mod interrupt;
 mod latencies;
-mod network;
+mod network_probe;
 mod output;
-mod process;
+mod phase_stats;
+mod process_stats;
 mod progress;
 mod publishers;
 mod report;
-mod rig;
+mod run_state;
 mod scenario;
 mod schedule;
-mod shared;
-mod sources;
-mod span;
+mod source_addresses;
 mod target;
 mod transport;
 mod units;
@@ -48,7 +48,7 @@ const TOO_SLOW: u8 = 3;
 
 /// Runs the command line and returns the exit status.
 pub(crate) fn run() -> ExitCode {
-    match load(Arguments::parse()) {
+    match run_and_report(Arguments::parse()) {
         Ok(Verdict::Sound) => ExitCode::SUCCESS,
         Ok(Verdict::Faulty) => ExitCode::from(FAULTY),
         Ok(Verdict::TooSlow) => ExitCode::from(TOO_SLOW),
@@ -73,22 +73,22 @@ fn print_error(what: &str) {
 }
 
 /// Runs the scenario and writes its report.
-fn load(Arguments { command, mut common }: Arguments) -> Result<Verdict, Failure> {
+fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdict, Failure> {
     if matches!(command, Command::Man) {
         return print_manual().map(|()| Verdict::Sound).map_err(|error| Failure::Local("printing the manual", error));
     }
-    interrupt::on_signals(&common.interrupted, INCOMPLETE)
+    interrupt::install_signal_handlers(&common.interrupted, INCOMPLETE)
         .map_err(|error| Failure::Local("installing signal handlers", error))?;
     let page = common.report.as_deref().map(OutputFile::open).transpose()?;
     let log = common.histograms.as_deref().map(OutputFile::open).transpose()?;
     // Raise the limit to the hard limit. `scenario::run` checks that it is enough.
     let descriptors = rlimit::increase_nofile_limit(u64::MAX).unwrap_or(0);
-    common.progress.start(scenario::planned(&command));
+    common.progress.start(scenario::planned_duration(&command));
     let report = scenario::run(&command, &common, descriptors);
     common.progress.end();
     let report = report?;
     report.print(common.json)?;
-    let page = page.map_or(Ok(()), |page| page.write(Ok(report.page().into_bytes())));
+    let page = page.map_or(Ok(()), |page| page.write(Ok(report.to_html().into_bytes())));
     let log = log.map_or(Ok(()), |log| log.write(report.histogram_log()));
     page.and(log).map(|()| report.verdict())
 }

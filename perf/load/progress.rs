@@ -55,7 +55,7 @@ impl Progress {
     }
 
     /// Starts the next phase, which accounts for `planned` of the total.
-    pub(crate) fn next(&self, planned: Duration) {
+    pub(crate) fn start_next_phase(&self, planned: Duration) {
         let mut state = self.state.lock();
         state.since = Instant::now();
         state.ahead = state.ahead.saturating_sub(planned);
@@ -68,9 +68,9 @@ impl Progress {
             return;
         }
         state.last_redraw = Instant::now();
-        let left = left(state.since.elapsed(), share) + state.ahead;
+        let left = estimate_time_left(state.since.elapsed(), share) + state.ahead;
         let passed = self.began.elapsed().as_secs_f64();
-        self.bar.set_message(format!("{} left: {}", rounded(left), doing()));
+        self.bar.set_message(format!("{} left: {}", format_rounded_duration(left), doing()));
         self.bar.set_position((passed / (passed + left.as_secs_f64()) * WHOLE as f64) as u64);
     }
 
@@ -86,13 +86,13 @@ impl Progress {
 }
 
 /// Extrapolates the remaining time from the time `passed` for the fraction `share`. Returns zero if `share` is 0.
-fn left(passed: Duration, share: f64) -> Duration {
+fn estimate_time_left(passed: Duration, share: f64) -> Duration {
     let left = passed.as_secs_f64() * (1.0 - share) / share;
     Duration::try_from_secs_f64(left).unwrap_or_default()
 }
 
 /// Formats a duration as "25 s" or "4 min".
-fn rounded(time: Duration) -> String {
+fn format_rounded_duration(time: Duration) -> String {
     let seconds = time.as_secs_f64().ceil();
     if seconds < 100.0 { format!("{seconds} s") } else { format!("{} min", (seconds / 60.0).round()) }
 }
@@ -102,22 +102,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_left_follows_from_the_share_that_is_done() {
+    fn time_left_is_extrapolated_from_the_completed_fraction() {
         let seconds = Duration::from_secs;
-        assert_eq!(left(seconds(3), 0.25), seconds(9));
-        assert_eq!([left(seconds(3), 0.0), left(seconds(3), 1.0), left(seconds(0), 0.0)], [Duration::ZERO; 3]);
-        assert_eq!([rounded(Duration::from_millis(24_100)), rounded(seconds(230))], ["25 s", "4 min"]);
+        assert_eq!(estimate_time_left(seconds(3), 0.25), seconds(9));
+        assert_eq!(
+            [
+                estimate_time_left(seconds(3), 0.0),
+                estimate_time_left(seconds(3), 1.0),
+                estimate_time_left(seconds(0), 0.0)
+            ],
+            [Duration::ZERO; 3]
+        );
+        assert_eq!(
+            [format_rounded_duration(Duration::from_millis(24_100)), format_rounded_duration(seconds(230))],
+            ["25 s", "4 min"]
+        );
     }
 
     #[test]
     fn planned_time_shrinks_as_phases_start() {
         let mut progress = Progress::default();
         progress.start(Duration::from_secs(10));
-        progress.next(Duration::from_secs(4));
+        progress.start_next_phase(Duration::from_secs(4));
         assert_eq!(progress.state.lock().ahead, Duration::from_secs(6));
         // A phase without a time limit.
-        progress.next(Duration::ZERO);
-        progress.next(Duration::from_secs(60));
+        progress.start_next_phase(Duration::ZERO);
+        progress.start_next_phase(Duration::from_secs(60));
         assert_eq!(progress.state.lock().ahead, Duration::ZERO);
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::network::Congestion;
-use super::units::duration;
+use super::network_probe::Congestion;
+use super::units::format_duration;
 
 /// How long after the end of a phase an overdue event may still be sent. Later ones are reported as not sent.
 pub(crate) const OVERDUE_GRACE: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const LOSS_MAX: f64 = 0.01;
 
 /// The measurements of a phase in which events were due at set times.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Schedule {
+pub(crate) struct ScheduleStats {
     /// Events that were due but never sent.
     pub(crate) not_sent: u64,
     /// Whether events were still undelivered at the end, or had been dropped.
@@ -64,7 +64,7 @@ impl Bottleneck {
     }
 }
 
-impl Schedule {
+impl ScheduleStats {
     /// Returns what caused the latency `p99`, and the evidence for it. Returns `None` if all events went out and
     /// arrived, with a p99 of at most `acceptable`.
     pub(crate) fn bottleneck(&self, p99: Duration, acceptable: Duration) -> Option<(Bottleneck, String)> {
@@ -81,11 +81,11 @@ impl Schedule {
         } else if runnable >= BUSY && self.read_pass.is_none_or(|pass| pass * READ_PASSES_MAX >= delay) {
             (Bottleneck::Generator, "a thread of aep-load needed all of a CPU; give it more or faster CPUs".into())
         } else if send_delay * 2 >= delay {
-            (Bottleneck::Generator, format!("aep-load itself sent events {} late (p99)", duration(send_delay)))
+            (Bottleneck::Generator, format!("aep-load itself sent events {} late (p99)", format_duration(send_delay)))
         } else if round_trip * 2 >= delay || round_trip > acceptable {
-            (Bottleneck::Network, format!("a round trip takes {} even without load", duration(round_trip)))
+            (Bottleneck::Network, format!("a round trip takes {} even without load", format_duration(round_trip)))
         } else if queueing >= QUEUEING_MAX {
-            (Bottleneck::Network, format!("under load, a TCP handshake took {} longer", duration(queueing)))
+            (Bottleneck::Network, format!("under load, a TCP handshake took {} longer", format_duration(queueing)))
         } else if loss >= LOSS_MAX {
             (Bottleneck::Network, format!("{:.1} % of TCP segments were lost or reordered", loss * 100.0))
         } else {
@@ -111,20 +111,21 @@ mod tests {
     #[test]
     fn the_bottleneck_is_the_part_that_explains_the_delay() {
         use Bottleneck::{Generator, Network, Server};
-        let calm = || Schedule { send_delay: ms(3), round_trip: ms(20), runnable: 0.5, ..Schedule::default() };
-        let congested = |queueing, loss| Schedule { congestion: Congestion { queueing, loss }, ..calm() };
+        let calm =
+            || ScheduleStats { send_delay: ms(3), round_trip: ms(20), runnable: 0.5, ..ScheduleStats::default() };
+        let congested = |queueing, loss| ScheduleStats { congestion: Congestion { queueing, loss }, ..calm() };
         for (schedule, p99, expected) in [
             (calm(), 25, None),
-            (Schedule { runnable: 1.0, ..calm() }, 25, None),
-            (Schedule { not_sent: 1, is_interrupted: true, ..calm() }, 25, None),
+            (ScheduleStats { runnable: 1.0, ..calm() }, 25, None),
+            (ScheduleStats { not_sent: 1, is_interrupted: true, ..calm() }, 25, None),
             (calm(), 35, Some(Network)),
             (calm(), 500, Some(Server)),
-            (Schedule { not_sent: 1, ..calm() }, 5, Some(Server)),
-            (Schedule { is_stalled: true, ..calm() }, 5, Some(Server)),
-            (Schedule { runnable: 0.95, ..calm() }, 500, Some(Generator)),
-            (Schedule { runnable: 0.95, read_pass: Some(ms(100)), ..calm() }, 500, Some(Generator)),
-            (Schedule { runnable: 0.95, read_pass: Some(ms(5)), ..calm() }, 500, Some(Server)),
-            (Schedule { send_delay: ms(300), ..calm() }, 500, Some(Generator)),
+            (ScheduleStats { not_sent: 1, ..calm() }, 5, Some(Server)),
+            (ScheduleStats { is_stalled: true, ..calm() }, 5, Some(Server)),
+            (ScheduleStats { runnable: 0.95, ..calm() }, 500, Some(Generator)),
+            (ScheduleStats { runnable: 0.95, read_pass: Some(ms(100)), ..calm() }, 500, Some(Generator)),
+            (ScheduleStats { runnable: 0.95, read_pass: Some(ms(5)), ..calm() }, 500, Some(Server)),
+            (ScheduleStats { send_delay: ms(300), ..calm() }, 500, Some(Generator)),
             (congested(ms(40), 0.0), 500, Some(Network)),
             (congested(ms(1), 0.03), 500, Some(Network)),
             (congested(ms(1), 0.001), 500, Some(Server)),

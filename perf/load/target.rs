@@ -12,16 +12,16 @@ use aep_relay::base::listen_address::{ListenAddress, unix_path};
 use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::arguments::{Kind, Publishing};
-use super::check::Follows;
+use super::arguments::{PublishTransport, ServerKind};
 use super::decode::Decoder;
-use super::decode::event_stream::{Dialect, EventStream, MARKER_SESSION};
+use super::decode::event_stream::{MARKER_SESSION, SseDecoder, SseDialect};
 use super::decode::http::HeadReader;
-use super::decode::nats::Nats;
-use super::decode::websocket::{WebSocket, push_text};
+use super::decode::nats::NatsDecoder;
+use super::decode::websocket::{WebSocketDecoder, push_text};
+use super::delivery_check::FollowedSessions;
 use super::event::session::publishing_session;
 use super::failure::Failure;
-use super::sources::Sources;
+use super::source_addresses::SourceAddresses;
 use super::transport::{TlsClient, Transport};
 use super::url::ServerUrl;
 
@@ -38,10 +38,10 @@ const VERSION_HEADER: &str = "AEP-Version: 0.1\r\n";
 
 #[derive(Debug)]
 pub(crate) struct Target {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ServerKind,
     pub(crate) address: ListenAddress,
     pub(crate) tls: Option<TlsClient>,
-    sources: Sources,
+    sources: SourceAddresses,
     /// The host and port as given, or `localhost` for a Unix socket.
     authority: String,
     /// Precedes the path of every request.
@@ -59,7 +59,7 @@ pub(crate) struct Subscription<'a> {
     pub(crate) websocket: bool,
     /// `attr-match` filters, one per subscription. SSE uses only the first.
     pub(crate) filters: &'a [String],
-    pub(crate) follows: Follows,
+    pub(crate) follows: FollowedSessions,
     /// Session names and the positions to resume them from; the session's beginning is 0.
     pub(crate) from: Option<Vec<(String, u64)>>,
     pub(crate) cursor: Option<CursorRequest>,
@@ -83,9 +83,9 @@ pub(crate) struct CursorRequest {
 
 impl Target {
     /// Parses a `--target` that may be a comma-separated list. A Unix socket path is never split.
-    pub(crate) fn list(urls: &str, kind: Kind, sources: &[IpAddr]) -> Result<Self, Failure> {
+    pub(crate) fn parse_list(urls: &str, kind: ServerKind, sources: &[IpAddr]) -> Result<Self, Failure> {
         match urls.split_once(',') {
-            Some((first, rest)) if kind != Kind::Sessions && unix_path(urls).is_none() => {
+            Some((first, rest)) if kind != ServerKind::Sessions && unix_path(urls).is_none() => {
                 let others = rest.split(',').map(|url| Self::new(url.trim(), kind, sources, 0));
                 Ok(Self { others: others.collect::<Result<_, _>>()?, ..Self::new(first.trim(), kind, sources, 0)? })
             }
@@ -104,13 +104,13 @@ impl Target {
     }
 
     /// Returns the index of the server on which a new consumer starts, in rotation.
-    pub(crate) fn assign(&self) -> usize {
+    pub(crate) fn next_server_index(&self) -> usize {
         self.assigned.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Parses the address of one server. Connections start from `sources`, in rotation from index `first_source`. The
     /// token comes from `AEP_TOKEN`.
-    pub(crate) fn new(url: &str, kind: Kind, sources: &[IpAddr], first_source: usize) -> Result<Self, Failure> {
+    pub(crate) fn new(url: &str, kind: ServerKind, sources: &[IpAddr], first_source: usize) -> Result<Self, Failure> {
         let usage = |what: String| Failure::Usage(format!("--target: {what}"));
         let (address, tls, authority, base_path) = match unix_path(url) {
             Some(path) => (ListenAddress::Unix(path.into()), None, "localhost".to_owned(), String::new()),
@@ -123,7 +123,7 @@ impl Target {
         };
         Ok(Self {
             kind,
-            sources: Sources::new(sources, &address, first_source)?,
+            sources: SourceAddresses::new(sources, &address, first_source)?,
             address,
             tls,
             authority,
@@ -136,12 +136,12 @@ impl Target {
 
     /// Opens a blocking connection.
     pub(crate) fn connect(&self) -> Result<TcpStream, Failure> {
-        self.connect_within(PREFLIGHT_TIMEOUT)
+        self.connect_with_timeout(PREFLIGHT_TIMEOUT)
     }
 
-    pub(crate) fn connect_within(&self, timeout: Duration) -> Result<TcpStream, Failure> {
+    pub(crate) fn connect_with_timeout(&self, timeout: Duration) -> Result<TcpStream, Failure> {
         let connected = match &self.address {
-            ListenAddress::Inet(address) => self.sources.socket(*address).and_then(|socket| {
+            ListenAddress::Inet(address) => self.sources.next_socket(*address).and_then(|socket| {
                 socket.connect_timeout(&(*address).into(), timeout)?;
                 socket.set_tcp_nodelay(true)?;
                 Ok(socket.into())
@@ -155,7 +155,7 @@ impl Target {
     /// Starts a non-blocking connection, with a receive buffer of `receive_bytes` if that is given.
     pub(crate) fn start_connecting(&self, receive_bytes: Option<usize>) -> io::Result<mio::net::TcpStream> {
         let (socket, server) = match &self.address {
-            ListenAddress::Inet(address) => (self.sources.socket(*address)?, SockAddr::from(*address)),
+            ListenAddress::Inet(address) => (self.sources.next_socket(*address)?, SockAddr::from(*address)),
             ListenAddress::Unix(path) => (Socket::new(Domain::UNIX, Type::STREAM, None)?, SockAddr::unix(path)?),
         };
         if let Some(bytes) = receive_bytes {
@@ -180,30 +180,30 @@ impl Target {
 
     /// Returns whether the server speaks the activity relay's protocol.
     pub(crate) fn is_relay(&self) -> bool {
-        matches!(self.kind, Kind::Aep | Kind::Reference)
+        matches!(self.kind, ServerKind::Aep | ServerKind::Reference)
     }
 
     /// Checks that the server is reachable and, if it has a health endpoint, of the expected kind.
     pub(crate) fn preflight(&self) -> Result<(), Failure> {
         match self.kind {
-            Kind::Nchan | Kind::Nats => {
+            ServerKind::Nchan | ServerKind::Nats => {
                 self.connect()?;
             }
-            Kind::Bare => {
+            ServerKind::Bare => {
                 self.get("GET /healthz", "/healthz", "\"ok\":true")?;
             }
-            Kind::Sessions => {
+            ServerKind::Sessions => {
                 self.get("GET /healthz", "/healthz", "\"ok\":true")?;
-                self.pending().map_err(|failure| match failure {
+                self.pending_delivery_count().map_err(|failure| match failure {
                     Failure::WrongProtocol(_) => {
                         Failure::Usage("the session transport is disabled; start the relay with --sessions".into())
                     }
                     other => other,
                 })?;
             }
-            Kind::Aep | Kind::Reference => {
+            ServerKind::Aep | ServerKind::Reference => {
                 self.get("GET /healthz", "/healthz", "\"ok\":true")?;
-                self.discovery()?;
+                self.fetch_discovery_document()?;
             }
         }
         Ok(())
@@ -211,13 +211,13 @@ impl Target {
 
     /// Returns how long the server takes to answer `GET /healthz` on an open connection, if it has that route.
     pub(crate) fn health_check_time(&self) -> Option<Duration> {
-        if matches!(self.kind, Kind::Nchan | Kind::Nats) {
+        if matches!(self.kind, ServerKind::Nchan | ServerKind::Nats) {
             return None;
         }
         let mut stream = self.blocking_transport().ok()?;
         stream.handshake().ok()?;
         let began = Instant::now();
-        stream.write_all(&self.request("GET", "/healthz", "Connection: close\r\n")).ok()?;
+        stream.write_all(&self.build_request("GET", "/healthz", "Connection: close\r\n")).ok()?;
         stream.read_exact(&mut [0]).ok().map(|()| began.elapsed())
     }
 
@@ -227,7 +227,7 @@ impl Target {
     /// an event with `seq` 2 in [`MARKER_SESSION`]. Each stream resumes that session from 0 and so gets a gap notice
     /// immediately, whatever its filter.
     pub(crate) fn prepare_streams(&self) -> Result<(), Failure> {
-        if self.kind != Kind::Reference {
+        if self.kind != ServerKind::Reference {
             return Ok(());
         }
         let event = serde_json::json!({
@@ -239,8 +239,8 @@ impl Target {
             "{VERSION_HEADER}Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n",
             event.len()
         );
-        let request = [self.request("POST", "/events", &headers), event.into_bytes()].concat();
-        self.exchange("POST /events", &request, "").map(|_| ())
+        let request = [self.build_request("POST", "/events", &headers), event.into_bytes()].concat();
+        self.send_blocking_request("POST /events", &request, "").map(|_| ())
     }
 
     /// Returns the replay buffer size per session, if the server advertises it.
@@ -248,13 +248,13 @@ impl Target {
         if !self.is_relay() {
             return Ok(None);
         }
-        let document: serde_json::Value = serde_json::from_str(&self.discovery()?).unwrap_or_default();
+        let document: serde_json::Value = serde_json::from_str(&self.fetch_discovery_document()?).unwrap_or_default();
         Ok(document["capabilities"]["replay"]["buffer"].as_u64())
     }
 
     /// Fails unless the server advertises cursors.
     pub(crate) fn require_cursors(&self) -> Result<(), Failure> {
-        let text = if self.is_relay() { self.discovery()? } else { String::new() };
+        let text = if self.is_relay() { self.fetch_discovery_document()? } else { String::new() };
         let document: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         if document["capabilities"]["experimental"]["cursor"].is_null() {
             return Err(Failure::Usage(format!("--cursor: the server at {} does not support cursors", self.authority)));
@@ -279,7 +279,7 @@ impl Target {
     }
 
     /// Returns how many replays and catch-ups the relays have begun, or `None` if their metrics are not available.
-    pub(crate) fn replays(&self) -> Option<u64> {
+    pub(crate) fn replay_count(&self) -> Option<u64> {
         const METRIC: &str = "aep_relay_replays_total";
         let mut total = 0;
         for server in self.servers() {
@@ -291,30 +291,30 @@ impl Target {
     }
 
     /// Returns the relay's number of pending tracked deliveries.
-    pub(crate) fn pending(&self) -> Result<u64, Failure> {
+    pub(crate) fn pending_delivery_count(&self) -> Result<u64, Failure> {
         let stats = self.get("GET /aep/api/stats", "/aep/api/stats", "\"pending\":")?;
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap_or_default();
         Ok(stats["pending"].as_u64().unwrap_or_default())
     }
 
-    fn discovery(&self) -> Result<String, Failure> {
+    fn fetch_discovery_document(&self) -> Result<String, Failure> {
         self.get("GET /.well-known/aep", "/.well-known/aep", "\"aep\":")
     }
 
     /// Returns the failure for an error response.
-    pub(crate) fn refused(&self, request: &'static str, status: u16, answer: String) -> Failure {
+    pub(crate) fn failure_from_response(&self, request: &'static str, status: u16, answer: String) -> Failure {
         match status {
             401 => Failure::Unauthorized { request, with_token: self.token.is_some() },
             _ => Failure::Refused { request, status, answer },
         }
     }
 
-    pub(crate) fn post(&self, session: &str, events: &[Vec<u8>]) -> Result<(), Failure> {
+    pub(crate) fn post_session_events(&self, session: &str, events: &[Vec<u8>]) -> Result<(), Failure> {
         let body = events.join(&b'\n');
         let headers =
             format!("Content-Type: application/x-ndjson\r\nContent-Length: {}\r\nConnection: close\r\n", body.len());
-        let request = [self.request("POST", &session_path(session), &headers), body].concat();
-        self.exchange("opening a session", &request, "\"rejected\":0,").map(|_| ())
+        let request = [self.build_request("POST", &session_path(session), &headers), body].concat();
+        self.send_blocking_request("opening a session", &request, "\"rejected\":0,").map(|_| ())
     }
 
     /// Returns this target with a different token.
@@ -327,24 +327,24 @@ impl Target {
         let body = format!(r#"{{"id":"{id}","type":"{kind}","name":"aep-load"}}"#);
         let headers =
             format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n", body.len());
-        let request = [self.request("POST", "/api/devices", &headers), body.into_bytes()].concat();
-        self.exchange("adding a device", &request, id).map(|_| ())
+        let request = [self.build_request("POST", "/api/devices", &headers), body.into_bytes()].concat();
+        self.send_blocking_request("adding a device", &request, id).map(|_| ())
     }
 
     /// Returns the account's device list as JSON.
-    pub(crate) fn devices(&self) -> Result<String, Failure> {
+    pub(crate) fn fetch_device_list(&self) -> Result<String, Failure> {
         self.get("GET /api/devices", "/api/devices", "\"devices\":")
     }
 
     /// Returns a device's upgrade request and decoder. The decoder sends `first` after the upgrade.
-    pub(crate) fn device(&self, kind: &str, first: String) -> (Vec<u8>, Decoder) {
-        let request = self.upgrade("/devices/socket", &format!("X-Client-Type: {kind}\r\n"));
-        (request, Decoder::WebSocket(WebSocket::plain(WEBSOCKET_KEY, vec![first])))
+    pub(crate) fn device_handshake(&self, kind: &str, first: String) -> (Vec<u8>, Decoder) {
+        let request = self.upgrade_request("/devices/socket", &format!("X-Client-Type: {kind}\r\n"));
+        (request, Decoder::WebSocket(WebSocketDecoder::without_subscriptions(WEBSOCKET_KEY, vec![first])))
     }
 
     /// Sends a GET request and returns the response body, which must contain `expected`.
     fn get(&self, request: &'static str, path: &str, expected: &str) -> Result<String, Failure> {
-        self.exchange(request, &self.request("GET", path, "Connection: close\r\n"), expected)
+        self.send_blocking_request(request, &self.build_request("GET", path, "Connection: close\r\n"), expected)
     }
 
     fn blocking_transport(&self) -> Result<Transport<TcpStream>, Failure> {
@@ -355,7 +355,7 @@ impl Target {
             .map_err(|error| self.connection_failure(error))
     }
 
-    fn exchange(&self, request: &'static str, bytes: &[u8], expected: &str) -> Result<String, Failure> {
+    fn send_blocking_request(&self, request: &'static str, bytes: &[u8], expected: &str) -> Result<String, Failure> {
         let absent = |error| self.connection_failure(error);
         let mut stream = self.blocking_transport()?;
         stream.write_all(bytes).map_err(absent)?;
@@ -364,73 +364,81 @@ impl Target {
         let wrong_protocol =
             || Failure::WrongProtocol(format!("{} sent an unexpected response to {request}", self.authority));
         let (head, mut rest) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(wrong_protocol)?;
-        let (mut framing, mut body) = (head.body().map_err(|_| wrong_protocol())?, Vec::new());
+        let (mut framing, mut body) = (head.body_decoder().map_err(|_| wrong_protocol())?, Vec::new());
         while !rest.is_empty() && !framing.is_done() {
-            body.extend_from_slice(framing.next(&mut rest).map_err(|_| wrong_protocol())?);
+            body.extend_from_slice(framing.next_content(&mut rest).map_err(|_| wrong_protocol())?);
         }
         let body = String::from_utf8_lossy(&body);
         match head.status {
             200..=202 if body.contains(expected) => Ok(body.into_owned()),
             200..=202 | 404 => Err(wrong_protocol()),
-            status => Err(self.refused(request, status, body.trim().to_owned())),
+            status => Err(self.failure_from_response(request, status, body.trim().to_owned())),
         }
     }
 
-    fn request(&self, method: &str, path: &str, headers: &str) -> Vec<u8> {
+    fn build_request(&self, method: &str, path: &str, headers: &str) -> Vec<u8> {
         let token = self.token.as_ref().map_or(String::new(), |token| format!("Authorization: Bearer {token}\r\n"));
         let Self { authority, base_path, .. } = self;
         format!("{method} {base_path}{path} HTTP/1.1\r\nHost: {authority}\r\n{token}{headers}\r\n").into_bytes()
     }
 
     /// Returns a consumer's initial request and its decoder.
-    pub(crate) fn consumer(&self, subscription: &Subscription<'_>) -> (Vec<u8>, Decoder) {
-        if self.kind == Kind::Nats {
-            return (self.nats_consumer(subscription), Decoder::Nats(Nats::default()));
+    pub(crate) fn consumer_handshake(&self, subscription: &Subscription<'_>) -> (Vec<u8>, Decoder) {
+        if self.kind == ServerKind::Nats {
+            return (self.nats_subscribe_commands(subscription), Decoder::Nats(NatsDecoder::default()));
         }
         if subscription.websocket {
-            let (greeting, awaited) = if self.is_relay() { subscription.greeting() } else { (Vec::new(), 0) };
+            let (greeting, awaited) = if self.is_relay() { subscription.handshake_messages() } else { (Vec::new(), 0) };
             let path = match self.kind {
-                Kind::Nchan => "/sub/load".to_owned(),
-                Kind::Bare => format!("/socket{}", subscription.baseline_query()),
+                ServerKind::Nchan => "/sub/load".to_owned(),
+                ServerKind::Bare => format!("/socket{}", subscription.baseline_query()),
                 _ => "/socket".to_owned(),
             };
             let offer = if subscription.compress { DEFLATE_OFFER } else { "" };
-            return (self.upgrade(&path, offer), Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, greeting, awaited)));
+            return (
+                self.upgrade_request(&path, offer),
+                Decoder::WebSocket(WebSocketDecoder::new(WEBSOCKET_KEY, greeting, awaited)),
+            );
         }
         let path = match self.kind {
-            Kind::Nchan => "/sub/load".to_owned(),
-            Kind::Sessions => session_path(subscription.session.unwrap_or_default()),
-            Kind::Bare if subscription.from.is_some() => "/stream?from=all".to_owned(),
-            Kind::Bare => format!("/stream{}", subscription.baseline_query()),
-            Kind::Reference => subscription.path(Some(MARKER_SESSION)),
+            ServerKind::Nchan => "/sub/load".to_owned(),
+            ServerKind::Sessions => session_path(subscription.session.unwrap_or_default()),
+            ServerKind::Bare if subscription.from.is_some() => "/stream?from=all".to_owned(),
+            ServerKind::Bare => format!("/stream{}", subscription.baseline_query()),
+            ServerKind::Reference => subscription.path(Some(MARKER_SESSION)),
             _ => subscription.path(None),
         };
         let offer = if subscription.compress { "Accept-Encoding: gzip\r\n" } else { "" };
         let latest = subscription.cursor.as_ref().and_then(|cursor| cursor.latest.as_ref());
         let resume = latest.map_or(String::new(), |cursor| format!("Last-Event-ID: {cursor}\r\n"));
-        let request = self.request("GET", &path, &format!("Accept: text/event-stream\r\n{offer}{resume}"));
+        let request = self.build_request("GET", &path, &format!("Accept: text/event-stream\r\n{offer}{resume}"));
         let dialect = match self.kind {
-            Kind::Nchan => Dialect::Any,
-            Kind::Sessions => Dialect::Sessions,
-            _ if subscription.cursor.is_some() => Dialect::Cursors,
-            _ => Dialect::Relay,
+            ServerKind::Nchan => SseDialect::Any,
+            ServerKind::Sessions => SseDialect::Sessions,
+            _ if subscription.cursor.is_some() => SseDialect::Cursors,
+            _ => SseDialect::Relay,
         };
-        (request, Decoder::EventStream(EventStream::new(dialect)))
+        (request, Decoder::EventStream(SseDecoder::new(dialect)))
     }
 
     /// Returns a publisher's handshake and decoder, or `None` for HTTP.
-    pub(crate) fn emitter(&self, publishing: Publishing) -> Result<Option<(Vec<u8>, Decoder)>, Failure> {
+    pub(crate) fn publisher_handshake(
+        &self,
+        publishing: PublishTransport,
+    ) -> Result<Option<(Vec<u8>, Decoder)>, Failure> {
         match (self.kind, publishing) {
-            (Kind::Nats, _) => Ok(Some((self.nats_opening("PING\r\n"), Decoder::Nats(Nats::default())))),
-            (_, Publishing::Http) => Ok(None),
-            (Kind::Aep | Kind::Reference, Publishing::Ws) => {
-                let greeting = vec![hello("emitter"), PING.to_owned()];
-                let decoder = Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, greeting, 1));
-                Ok(Some((self.upgrade("/socket", ""), decoder)))
+            (ServerKind::Nats, _) => {
+                Ok(Some((self.nats_connect_command("PING\r\n"), Decoder::Nats(NatsDecoder::default()))))
             }
-            (Kind::Bare, Publishing::Ws) => {
-                let decoder = Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, vec![PING.to_owned()], 1));
-                Ok(Some((self.upgrade("/publish", ""), decoder)))
+            (_, PublishTransport::Http) => Ok(None),
+            (ServerKind::Aep | ServerKind::Reference, PublishTransport::Ws) => {
+                let greeting = vec![hello_message("emitter"), PING.to_owned()];
+                let decoder = Decoder::WebSocket(WebSocketDecoder::new(WEBSOCKET_KEY, greeting, 1));
+                Ok(Some((self.upgrade_request("/socket", ""), decoder)))
+            }
+            (ServerKind::Bare, PublishTransport::Ws) => {
+                let decoder = Decoder::WebSocket(WebSocketDecoder::new(WEBSOCKET_KEY, vec![PING.to_owned()], 1));
+                Ok(Some((self.upgrade_request("/publish", ""), decoder)))
             }
             _ => Err(Failure::Usage(
                 "--publish ws requires an AEP relay or a baseline server; use --publish http".into(),
@@ -439,9 +447,15 @@ impl Target {
     }
 
     /// Appends the requests for a batch of events. Returns the number of responses to expect.
-    pub(crate) fn push_batch(&self, out: &mut Vec<u8>, publishing: Publishing, run: u32, events: &[Written]) -> usize {
+    pub(crate) fn push_batch(
+        &self,
+        out: &mut Vec<u8>,
+        publishing: PublishTransport,
+        run: u32,
+        events: &[SerializedEvent],
+    ) -> usize {
         match (self.kind, publishing) {
-            (Kind::Nats, _) => {
+            (ServerKind::Nats, _) => {
                 for event in events {
                     let command = format!("PUB load.{run:08x}.{} {}\r\n", event.session, event.text.len());
                     out.extend_from_slice(command.as_bytes());
@@ -451,31 +465,31 @@ impl Target {
                 out.extend_from_slice(b"PING\r\n");
                 1
             }
-            (Kind::Nchan, _) => {
+            (ServerKind::Nchan, _) => {
                 // nchan has no batches, so pipeline one request per event.
                 for event in events {
-                    self.push_post(out, "/pub/load", "application/json", event.text.len());
+                    self.push_post_head(out, "/pub/load", "application/json", event.text.len());
                     out.extend_from_slice(&event.text);
                 }
                 events.len()
             }
-            (_, Publishing::Ws) => {
+            (_, PublishTransport::Ws) => {
                 for event in events {
                     push_text(out, &event.text);
                 }
                 push_text(out, PING.as_bytes());
                 1
             }
-            (Kind::Sessions, Publishing::Http) => {
-                self.push_lines(
+            (ServerKind::Sessions, PublishTransport::Http) => {
+                self.push_ndjson_post(
                     out,
                     &session_path(&publishing_session(run)),
                     events.iter().map(|event| &event.text[..]),
                 );
                 1
             }
-            (_, Publishing::Http) => {
-                self.push_lines(out, "/events", events.iter().map(|event| &event.text[..]));
+            (_, PublishTransport::Http) => {
+                self.push_ndjson_post(out, "/events", events.iter().map(|event| &event.text[..]));
                 1
             }
         }
@@ -488,13 +502,13 @@ impl Target {
         session: &str,
         events: impl Iterator<Item = &'a [u8]> + Clone,
     ) {
-        self.push_lines(out, &session_path(session), events);
+        self.push_ndjson_post(out, &session_path(session), events);
     }
 
-    fn push_lines<'a>(&self, out: &mut Vec<u8>, path: &str, events: impl Iterator<Item = &'a [u8]> + Clone) {
+    fn push_ndjson_post<'a>(&self, out: &mut Vec<u8>, path: &str, events: impl Iterator<Item = &'a [u8]> + Clone) {
         let (count, bytes) = events.clone().fold((0, 0), |(count, bytes), event| (count + 1, bytes + event.len() + 1));
         let kind = if count == 1 { "application/json" } else { "application/x-ndjson" };
-        self.push_post(out, path, kind, bytes - 1);
+        self.push_post_head(out, path, kind, bytes - 1);
         for (index, event) in events.enumerate() {
             if index > 0 {
                 out.push(b'\n');
@@ -503,26 +517,26 @@ impl Target {
         }
     }
 
-    fn push_post(&self, out: &mut Vec<u8>, path: &str, kind: &str, bytes: usize) {
+    fn push_post_head(&self, out: &mut Vec<u8>, path: &str, kind: &str, bytes: usize) {
         let version = if self.is_relay() { VERSION_HEADER } else { "" };
         let headers = format!("{version}Content-Type: {kind}\r\nContent-Length: {bytes}\r\n");
-        out.extend_from_slice(&self.request("POST", path, &headers));
+        out.extend_from_slice(&self.build_request("POST", path, &headers));
     }
 
-    fn upgrade(&self, path: &str, more: &str) -> Vec<u8> {
+    fn upgrade_request(&self, path: &str, more: &str) -> Vec<u8> {
         let headers = format!(
             "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n\
              Sec-WebSocket-Key: {WEBSOCKET_KEY}\r\n{more}"
         );
-        self.request("GET", path, &headers)
+        self.build_request("GET", path, &headers)
     }
 
-    fn nats_opening(&self, then: &str) -> Vec<u8> {
+    fn nats_connect_command(&self, then: &str) -> Vec<u8> {
         let token = self.token.as_ref().map_or(String::new(), |token| format!(",\"auth_token\":\"{token}\""));
         format!("CONNECT {{\"verbose\":false,\"pedantic\":false{token}}}\r\n{then}").into_bytes()
     }
 
-    fn nats_consumer(&self, subscription: &Subscription<'_>) -> Vec<u8> {
+    fn nats_subscribe_commands(&self, subscription: &Subscription<'_>) -> Vec<u8> {
         let Subscription { follows, run, .. } = *subscription;
         let mut then = String::new();
         if follows.count == follows.of {
@@ -533,7 +547,7 @@ impl Target {
             }
         }
         then.push_str("PING\r\n");
-        self.nats_opening(&then)
+        self.nats_connect_command(&then)
     }
 }
 
@@ -543,7 +557,7 @@ fn session_path(session: &str) -> String {
 
 /// An event ready to be sent.
 #[derive(Debug, Default)]
-pub(crate) struct Written {
+pub(crate) struct SerializedEvent {
     pub(crate) session: u32,
     pub(crate) text: Vec<u8>,
 }
@@ -551,7 +565,7 @@ pub(crate) struct Written {
 /// The reply to this ping confirms that the relay has read all earlier messages.
 const PING: &str = r#"{"type":"ping","t":0}"#;
 
-fn hello(role: &str) -> String {
+fn hello_message(role: &str) -> String {
     format!(
         r#"{{"type":"hello","versions":["0.1"],"role":"{role}","identity":{{"agent":"aep-load"}},"capabilities":{{}}}}"#
     )
@@ -583,7 +597,7 @@ impl Subscription<'_> {
     }
 
     /// Returns the `hello` and `subscribe` messages, and the number of `subscribed` replies to expect.
-    fn greeting(&self) -> (Vec<String>, usize) {
+    fn handshake_messages(&self) -> (Vec<String>, usize) {
         let from = match &self.cursor {
             Some(cursor) => format!(r#","cursor":"{}""#, cursor.latest.as_deref().unwrap_or(cursor.initial)),
             None => self.positions_json(None).map_or(String::new(), |from| format!(",\"from\":{from}")),
@@ -592,7 +606,7 @@ impl Subscription<'_> {
         let subscribe = |(index, filter): (usize, &String)| {
             format!(r#"{{"type":"subscribe","id":"{index}","filter":{filter}{from}{capture}}}"#)
         };
-        let greeting = std::iter::once(hello("consumer")).chain(self.filters.iter().enumerate().map(subscribe));
+        let greeting = std::iter::once(hello_message("consumer")).chain(self.filters.iter().enumerate().map(subscribe));
         (greeting.collect(), self.filters.len())
     }
 
@@ -620,7 +634,7 @@ mod tests {
     use super::*;
     use crate::load::event::session_name;
 
-    fn target(kind: Kind) -> Target {
+    fn target(kind: ServerKind) -> Target {
         let mut target = Target::new("http://127.0.0.1:1", kind, &[], 0).unwrap();
         target.token = None;
         target
@@ -630,7 +644,7 @@ mod tests {
         Subscription {
             websocket: false,
             filters,
-            follows: Follows::all(1),
+            follows: FollowedSessions::all(1),
             from: None,
             cursor: None,
             compress: false,
@@ -641,7 +655,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_asked_for_with_filter_and_positions() {
+    fn a_stream_request_includes_the_filter_and_positions() {
         let everything = ["{}".to_owned()];
         assert_eq!(subscription(&everything).path(None), "/stream");
         let filters = [r#"{"session":"a b"}"#.to_owned()];
@@ -651,7 +665,7 @@ mod tests {
             "/stream?filter=%7B%22session%22%3A%22a%20b%22%7D\
              &from=%5B%7B%22session%22%3A%22load-00000001-2%22%2C%22seq%22%3A7%7D%5D"
         );
-        let (greeting, awaited) = subscription.greeting();
+        let (greeting, awaited) = subscription.handshake_messages();
         assert_eq!(awaited, 1);
         for text in greeting {
             serde_json::from_str::<serde_json::Value>(&text).unwrap();
@@ -660,16 +674,17 @@ mod tests {
 
     #[test]
     fn a_batch_is_one_request_or_as_many_as_the_server_needs() {
-        let events: Vec<Written> = (0..2).map(|session| Written { session, text: b"{}".to_vec() }).collect();
+        let events: Vec<SerializedEvent> =
+            (0..2).map(|session| SerializedEvent { session, text: b"{}".to_vec() }).collect();
         let mut out = Vec::new();
-        assert_eq!(target(Kind::Aep).push_batch(&mut out, Publishing::Http, 1, &events), 1);
+        assert_eq!(target(ServerKind::Aep).push_batch(&mut out, PublishTransport::Http, 1, &events), 1);
         let text = String::from_utf8(out).unwrap();
         assert!(text.starts_with("POST /events HTTP/1.1\r\nHost: 127.0.0.1:1\r\n"), "{text}");
         assert!(text.ends_with("Content-Type: application/x-ndjson\r\nContent-Length: 5\r\n\r\n{}\n{}"), "{text}");
         let mut out = Vec::new();
-        assert_eq!(target(Kind::Nchan).push_batch(&mut out, Publishing::Http, 1, &events), 2);
+        assert_eq!(target(ServerKind::Nchan).push_batch(&mut out, PublishTransport::Http, 1, &events), 2);
         let mut out = Vec::new();
-        assert_eq!(target(Kind::Nats).push_batch(&mut out, Publishing::Http, 1, &events), 1);
+        assert_eq!(target(ServerKind::Nats).push_batch(&mut out, PublishTransport::Http, 1, &events), 1);
         let first = "PUB load.00000001.0 2\r\n{}\r\n";
         assert!(String::from_utf8(out).unwrap().starts_with(first));
     }

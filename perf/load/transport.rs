@@ -50,7 +50,7 @@ impl TlsClient {
 pub(crate) struct Transport<S = TcpStream> {
     socket: S,
     tls: Option<Box<ClientConnection>>,
-    /// Bytes read from the socket since the last call of [`take_received`](Self::take_received).
+    /// Bytes read from the socket since the last call of [`take_received`](Self::take_received_bytes).
     received: u64,
 }
 
@@ -61,7 +61,7 @@ impl<S> Transport<S> {
     }
 
     /// Returns the bytes read from the socket since the last call, including TLS framing.
-    pub(crate) fn take_received(&mut self) -> u64 {
+    pub(crate) fn take_received_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.received)
     }
 
@@ -91,7 +91,7 @@ impl<S: Read + Write> Read for Transport<S> {
             match tls.reader().read(&mut into[filled..]) {
                 Ok(count @ 1..) => filled += count,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    transmit(tls, &mut self.socket)?;
+                    write_tls_records(tls, &mut self.socket)?;
                     match tls.read_tls(&mut self.socket) {
                         Ok(count) => {
                             self.received += count as u64;
@@ -112,22 +112,22 @@ impl<S: Read + Write> Read for Transport<S> {
 impl<S: Write> Write for Transport<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else { return self.socket.write(bytes) };
-        transmit(tls, &mut self.socket)?;
+        write_tls_records(tls, &mut self.socket)?;
         if tls.wants_write() && !tls.is_handshaking() {
             return Err(ErrorKind::WouldBlock.into());
         }
         tls.set_buffer_limit(None);
         tls.writer().write_all(bytes)?;
-        transmit(tls, &mut self.socket).map(|()| bytes.len())
+        write_tls_records(tls, &mut self.socket).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.tls.as_mut().map_or(Ok(()), |tls| transmit(tls, &mut self.socket))
+        self.tls.as_mut().map_or(Ok(()), |tls| write_tls_records(tls, &mut self.socket))
     }
 }
 
 /// Writes pending records until the socket is full.
-fn transmit(tls: &mut ClientConnection, socket: &mut impl Write) -> io::Result<()> {
+fn write_tls_records(tls: &mut ClientConnection, socket: &mut impl Write) -> io::Result<()> {
     while tls.wants_write() {
         match tls.write_tls(socket) {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::NotConnected) => break,

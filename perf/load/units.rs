@@ -7,23 +7,23 @@ const LARGER: [(&str, &[(f64, &str)]); 2] =
     [("µs", &[(1e6, "s"), (1e3, "ms")]), ("bytes", &[(1_073_741_824.0, "GiB"), (1_048_576.0, "MiB"), (1024.0, "KiB")])];
 
 /// Returns the factor and name of the largest unit in which `value` is at least 1, or else the base unit.
-pub(crate) fn fitting(value: f64, unit: &'static str) -> (f64, &'static str) {
+pub(crate) fn best_unit(value: f64, unit: &'static str) -> (f64, &'static str) {
     let larger = LARGER.iter().find(|(of, _)| *of == unit).map_or(&[][..], |(_, larger)| larger);
     larger.iter().copied().find(|(from, _)| value.abs() >= *from).unwrap_or((1.0, unit))
 }
 
 /// Formats microseconds, for example as "1.23 ms".
-pub(crate) fn time(micros: f64) -> String {
-    let (scale, unit) = fitting(micros, "µs");
-    format!("{} {unit}", shown(micros / scale))
+pub(crate) fn format_micros(micros: f64) -> String {
+    let (scale, unit) = best_unit(micros, "µs");
+    format!("{} {unit}", format_number(micros / scale))
 }
 
-pub(crate) fn duration(duration: Duration) -> String {
-    time(duration.as_nanos() as f64 / 1e3)
+pub(crate) fn format_duration(duration: Duration) -> String {
+    format_micros(duration.as_nanos() as f64 / 1e3)
 }
 
 /// Formats a number: fractions below 100 with three digits, others rounded and in groups of three.
-pub(crate) fn shown(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     if value.fract() != 0.0 && value.abs() < 100.0 {
         let places = if value.abs() < 1.0 { 3 } else { 1 + usize::from(value.abs() < 10.0) };
         return format!("{value:.places$}");
@@ -54,7 +54,7 @@ mod tests {
             (123.45, "123"),
             (1234.5, "1 234"),
         ] {
-            assert_eq!(shown(value), expected);
+            assert_eq!(format_number(value), expected);
         }
     }
 }

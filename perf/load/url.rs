@@ -53,13 +53,14 @@ impl ServerUrl {
     pub(crate) fn resolve(&self, sources: &[IpAddr]) -> Result<SocketAddr, String> {
         let addresses = (self.host.as_str(), self.port).to_socket_addrs();
         let addresses = addresses.map_err(|error| format!("cannot resolve {}: {error}", self.host))?;
-        choose(&addresses.collect::<Vec<_>>(), sources).ok_or_else(|| format!("{} has no IP address", self.host))
+        choose_address(&addresses.collect::<Vec<_>>(), sources)
+            .ok_or_else(|| format!("{} has no IP address", self.host))
     }
 }
 
 /// Returns the first address that has the IP version of `sources` and accepts connections. If there is none, returns
 /// one for which the first request will report the error.
-fn choose(addresses: &[SocketAddr], sources: &[IpAddr]) -> Option<SocketAddr> {
+fn choose_address(addresses: &[SocketAddr], sources: &[IpAddr]) -> Option<SocketAddr> {
     let suits_sources = |address: &&SocketAddr| sources.iter().all(|source| source.is_ipv4() == address.is_ipv4());
     let suitable: Vec<&SocketAddr> = addresses.iter().filter(suits_sources).collect();
     let accepts = |address: &&SocketAddr| TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok();
@@ -111,8 +112,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let v4 = listener.local_addr().unwrap();
         let v6 = SocketAddr::new(Ipv6Addr::LOCALHOST.into(), v4.port());
-        assert_eq!([choose(&[v6, v4], &[]), choose(&[v4, v6], &[])], [Some(v4); 2]);
-        assert_eq!(choose(&[v4, v6], &[v6.ip()]), Some(v6));
-        assert_eq!(choose(&[], &[]), None);
+        assert_eq!([choose_address(&[v6, v4], &[]), choose_address(&[v4, v6], &[])], [Some(v4); 2]);
+        assert_eq!(choose_address(&[v4, v6], &[v6.ip()]), Some(v6));
+        assert_eq!(choose_address(&[], &[]), None);
     }
 }

@@ -4,18 +4,18 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::engine::service::Response;
-use crate::gateway::watch::Selection;
+use crate::gateway::admin_queries::ConnectionFilter;
 use crate::ops::config::ReloadError;
+use crate::ops::health::LifePhase;
 use crate::ops::log;
 use crate::ops::metrics::{AdminAction, AdminOutcome};
-use crate::ops::vitals::LifePhase;
 use crate::wire::http1::RequestHead;
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{self, Kind, ObjectWriter, Value, array, quoted};
 
 use super::endpoints::ActionKind;
-use super::listing::{CoreList, kind_of, refused};
-use super::watched::WatchedRelay;
+use super::listing::{ListCollector, bad_request, parse_connection_kind};
+use super::relay_handles::RelayHandles;
 
 /// The default duration of a temporary log filter, in seconds.
 const LOG_SECONDS: u64 = 600;
@@ -29,10 +29,10 @@ pub(super) struct Action {
     id: String,
 }
 
-/// The work that remains for the listener after [`Action::read`].
+/// The work that remains for the listener after [`Action::parse_and_start`].
 #[derive(Debug)]
 pub(super) enum ActionStep {
-    Disconnect(CoreList),
+    Disconnect(ListCollector),
     Reload,
     /// Respond, and restore the log filter after this duration.
     Log(Duration, Response),
@@ -48,7 +48,7 @@ pub(super) fn is_json(head: &RequestHead<'_>) -> bool {
 }
 
 /// Builds the response to `POST /reload`.
-pub(super) fn reloaded(outcome: Result<Vec<&'static str>, ReloadError>) -> Response {
+pub(super) fn reload_response(outcome: Result<Vec<&'static str>, ReloadError>) -> Response {
     let mut body = ObjectWriter::default();
     let status = match outcome {
         Ok(changed) => {
@@ -73,31 +73,31 @@ impl Action {
     }
 
     /// Parses the body, and performs the part of the action that needs no other thread.
-    pub(super) fn read(self, body: &[u8], watched: &WatchedRelay) -> Result<ActionStep, Response> {
+    pub(super) fn parse_and_start(self, body: &[u8], watched: &RelayHandles) -> Result<ActionStep, Response> {
         let body = if body.trim_ascii().is_empty() { b"{}" } else { body };
-        let document = json::scan(body).map_err(|_| refused("body: must be a JSON object"))?;
+        let document = json::scan(body).map_err(|_| bad_request("body: must be a JSON object"))?;
         let members = document.root;
         if members.kind != Kind::Object {
-            return Err(refused("body: must be a JSON object"));
+            return Err(bad_request("body: must be a JSON object"));
         }
         match self.kind {
             ActionKind::DisconnectOne => {
-                Ok(ActionStep::Disconnect(CoreList::disconnecting_one(&self.id, watched.cores)?))
+                Ok(ActionStep::Disconnect(ListCollector::for_disconnect_by_id(&self.id, watched.cores)?))
             }
             ActionKind::Disconnect => {
                 let word = |name| members.member(name).and_then(Value::string).map(std::borrow::Cow::into_owned);
-                let kind = word("kind").map(|kind| kind_of(&kind)).transpose()?;
+                let kind = word("kind").map(|kind| parse_connection_kind(&kind)).transpose()?;
                 let text = word("q").filter(|text| !text.is_empty());
                 if kind.is_none() && text.is_none() {
-                    return Err(refused("body: set kind or q (search text) to select the connections to close"));
+                    return Err(bad_request("body: set kind or q (search text) to select the connections to close"));
                 }
                 let max = members.member("max").map_or(Some(usize::MAX), |max| max.text.parse().ok());
-                let max = max.filter(|max| *max > 0).ok_or_else(|| refused("max: must be a positive integer"))?;
-                let which = Selection { kind, text, ..Selection::default() };
-                Ok(ActionStep::Disconnect(CoreList::disconnecting(which, max, watched.cores)))
+                let max = max.filter(|max| *max > 0).ok_or_else(|| bad_request("max: must be a positive integer"))?;
+                let which = ConnectionFilter { kind, text, ..ConnectionFilter::default() };
+                Ok(ActionStep::Disconnect(ListCollector::for_disconnect(which, max, watched.cores)))
             }
             ActionKind::Drain => {
-                let spread = seconds(members, "spread_s", 0..=86_400)?.map(Duration::from_secs);
+                let spread = parse_seconds(members, "spread_s", 0..=86_400)?.map(Duration::from_secs);
                 watched.record_action(AdminAction::Drain, "the process", AdminOutcome::Done);
                 watched.steering.drain(spread);
                 Ok(ActionStep::Answer(json_response(202, Vec::new(), &b"{\"draining\":true}"[..])))
@@ -108,13 +108,13 @@ impl Action {
                 let ready = match members.member("ready").map(|ready| ready.kind) {
                     Some(Kind::True) => true,
                     Some(Kind::False) => false,
-                    _ => return Err(refused("ready: must be true or false")),
+                    _ => return Err(bad_request("ready: must be true or false")),
                 };
                 if watched.vitals.phase() == LifePhase::Draining && ready {
                     watched.record_action(AdminAction::Ready, "true, during shutdown", AdminOutcome::Refused);
                     return Err(json_response(409, Vec::new(), &b"{\"error\":\"draining\"}"[..]));
                 }
-                watched.vitals.want(ready);
+                watched.vitals.set_operator_ready(ready);
                 watched.record_action(AdminAction::Ready, if ready { "true" } else { "false" }, AdminOutcome::Done);
                 let body = format!("{{\"ready\":{}}}", watched.vitals.is_ready());
                 Ok(ActionStep::Answer(json_response(200, Vec::new(), body.into_bytes())))
@@ -124,18 +124,18 @@ impl Action {
 }
 
 /// Parses an optional member as a number of seconds within `range`.
-fn seconds(members: Value<'_>, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Response> {
+fn parse_seconds(members: Value<'_>, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Response> {
     let Some(member) = members.member(name) else { return Ok(None) };
     let seconds = member.text.parse().ok().filter(|seconds| range.contains(seconds));
-    let rule = || refused(format!("{name}: must be an integer from {} to {}", range.start(), range.end()));
+    let rule = || bad_request(format!("{name}: must be an integer from {} to {}", range.start(), range.end()));
     seconds.map(Some).ok_or_else(rule)
 }
 
 /// Sets a temporary log filter. It lasts at most an hour, so that verbose logging cannot be left on by mistake.
-fn set_temporary_log_filter(members: Value<'_>, watched: &WatchedRelay) -> Result<ActionStep, Response> {
+fn set_temporary_log_filter(members: Value<'_>, watched: &RelayHandles) -> Result<ActionStep, Response> {
     let filter = members.member("filter").and_then(Value::string).filter(|filter| log::is_filter(filter));
-    let filter = filter.ok_or_else(|| refused(format!("filter: must be {}", log::FILTER_ACCEPTED)))?;
-    let seconds = seconds(members, "for_s", 1..=LOG_SECONDS_MAX)?.unwrap_or(LOG_SECONDS);
+    let filter = filter.ok_or_else(|| bad_request(format!("filter: must be {}", log::FILTER_ACCEPTED)))?;
+    let seconds = parse_seconds(members, "for_s", 1..=LOG_SECONDS_MAX)?.unwrap_or(LOG_SECONDS);
     watched.record_action(AdminAction::Log, &filter, AdminOutcome::Done);
     watched.steering.log_through(Some(&filter));
     let mut body = ObjectWriter::default();

@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 
 use crate::engine::service::{ConnId, ConnectionKind, CoreId, Response};
-use crate::gateway::watch::{About, Ranking, Report, ReportRow, Selection};
+use crate::gateway::admin_queries::{ConnectionFilter, ConnectionSortKey, QueryResult, QueryRow, QuerySubject};
 use crate::ops::metrics::Label;
 use crate::protocol::refusal::{HttpCode, Refusal};
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{ObjectWriter, array};
 use crate::wire::url::{Target, form_decode};
 
@@ -22,7 +22,7 @@ const BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) enum ListStep {
     /// Send this numbered query to this core.
-    Ask(CoreId, u64, About),
+    Ask(CoreId, u64, QuerySubject),
     /// The list is complete.
     Done,
 }
@@ -54,9 +54,9 @@ impl ListKind {
 
 /// A list that is being collected from the cores.
 #[derive(Debug)]
-pub(super) struct CoreList {
+pub(super) struct ListCollector {
     kind: ListKind,
-    which: Selection,
+    which: ConnectionFilter,
     limit: usize,
     cores: u16,
     /// The core being queried. `from` is the slot at which the query starts.
@@ -64,14 +64,14 @@ pub(super) struct CoreList {
     from: u32,
     /// The sequence number of the outstanding query.
     number: u64,
-    entries: Vec<ReportRow>,
+    entries: Vec<QueryRow>,
     bytes: usize,
     disconnected: usize,
     unanswered: Vec<u16>,
 }
 
-impl CoreList {
-    fn new(kind: ListKind, which: Selection, limit: usize, cores: usize) -> Self {
+impl ListCollector {
+    fn new(kind: ListKind, which: ConnectionFilter, limit: usize, cores: usize) -> Self {
         let cores = u16::try_from(cores).unwrap_or(u16::MAX);
         let (core, from, number, bytes) = (0, 0, 0, 0);
         Self {
@@ -90,58 +90,58 @@ impl CoreList {
     }
 
     /// `GET /connections?kind=&q=&sort=&after=&limit=`
-    pub(super) fn connections(target: Target<'_>, cores: usize) -> Result<Self, Response> {
-        let kind = text(target, "kind")?.map(|word| kind_of(&word)).transpose()?;
-        let most = match text(target, "sort")?.as_deref() {
+    pub(super) fn for_connections(target: Target<'_>, cores: usize) -> Result<Self, Response> {
+        let kind = query_parameter(target, "kind")?.map(|word| parse_connection_kind(&word)).transpose()?;
+        let most = match query_parameter(target, "sort")?.as_deref() {
             None => None,
-            Some("queue") => Some(Ranking::Queue),
-            Some("lag") => Some(Ranking::Lag),
-            Some("out") => Some(Ranking::Out),
-            Some(_) => return Err(refused("sort: must be `queue`, `lag` or `out`")),
+            Some("queue") => Some(ConnectionSortKey::Queue),
+            Some("lag") => Some(ConnectionSortKey::Lag),
+            Some("out") => Some(ConnectionSortKey::Out),
+            Some(_) => return Err(bad_request("sort: must be `queue`, `lag` or `out`")),
         };
-        let which = Selection { only: None, kind, most, text: text(target, "q")? };
+        let which = ConnectionFilter { only: None, kind, most, text: query_parameter(target, "q")? };
         let order = if most.is_some() { ListKind::Top } else { ListKind::Page };
-        let mut listing = Self::new(order, which, limit(target)?, cores);
-        if let Some(after) = text(target, "after")? {
+        let mut listing = Self::new(order, which, parse_page_size(target)?, cores);
+        if let Some(after) = query_parameter(target, "after")? {
             let place = after.split_once('-').and_then(|(core, slot)| Some((core.parse().ok()?, slot.parse().ok()?)));
             (listing.core, listing.from) = place.ok_or_else(|| {
-                refused("after: must be the value of the field named `next` in the previous response")
+                bad_request("after: must be the value of the field named `next` in the previous response")
             })?;
         }
         Ok(listing)
     }
 
     /// `GET /connections/{id}`
-    pub(super) fn connection(id: &str, cores: usize) -> Result<Self, Response> {
-        Self::new(ListKind::One, Selection::default(), 1, cores).restrict_to(id)
+    pub(super) fn for_connection(id: &str, cores: usize) -> Result<Self, Response> {
+        Self::new(ListKind::One, ConnectionFilter::default(), 1, cores).restrict_to(id)
     }
 
     /// `GET /sessions/{name}`, where `name` is percent-encoded.
-    pub(super) fn session(name: &str, cores: usize) -> Result<Self, Response> {
-        let name = path_segment(name)?;
-        let which = Selection { text: Some(name), ..Selection::default() };
+    pub(super) fn for_session(name: &str, cores: usize) -> Result<Self, Response> {
+        let name = decode_path_segment(name)?;
+        let which = ConnectionFilter { text: Some(name), ..ConnectionFilter::default() };
         Ok(Self::new(ListKind::Session, which, 1, cores))
     }
 
     /// `GET /sessions?q=&limit=`
-    pub(super) fn sessions(target: Target<'_>, cores: usize) -> Result<Self, Response> {
-        let which = Selection { text: text(target, "q")?, ..Selection::default() };
-        Ok(Self::new(ListKind::Sessions, which, limit(target)?, cores))
+    pub(super) fn for_sessions(target: Target<'_>, cores: usize) -> Result<Self, Response> {
+        let which = ConnectionFilter { text: query_parameter(target, "q")?, ..ConnectionFilter::default() };
+        Ok(Self::new(ListKind::Sessions, which, parse_page_size(target)?, cores))
     }
 
     /// `GET /slow?q=&limit=`
-    pub(super) fn slow(target: Target<'_>, cores: usize) -> Result<Self, Response> {
-        Ok(Self { kind: ListKind::Slow, ..Self::sessions(target, cores)? })
+    pub(super) fn for_slow_consumers(target: Target<'_>, cores: usize) -> Result<Self, Response> {
+        Ok(Self { kind: ListKind::Slow, ..Self::for_sessions(target, cores)? })
     }
 
     /// `POST /disconnect`
-    pub(super) fn disconnecting(which: Selection, limit: usize, cores: usize) -> Self {
+    pub(super) fn for_disconnect(which: ConnectionFilter, limit: usize, cores: usize) -> Self {
         Self::new(ListKind::Disconnect { is_named: false }, which, limit, cores)
     }
 
     /// `POST /connections/{id}/disconnect`
-    pub(super) fn disconnecting_one(id: &str, cores: usize) -> Result<Self, Response> {
-        Self::new(ListKind::Disconnect { is_named: true }, Selection::default(), 1, cores).restrict_to(id)
+    pub(super) fn for_disconnect_by_id(id: &str, cores: usize) -> Result<Self, Response> {
+        Self::new(ListKind::Disconnect { is_named: true }, ConnectionFilter::default(), 1, cores).restrict_to(id)
     }
 
     /// Restricts the list to the connection `id`, so that only its core is queried.
@@ -150,21 +150,21 @@ impl CoreList {
         let (Some(Some(core)), Some(Some(slot)), Some(Some(generation)), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(unknown("connection"));
+            return Err(not_found_response("connection"));
         };
         let core = u16::try_from(core).ok().filter(|core| *core < self.cores);
-        self.core = core.ok_or_else(|| unknown("connection"))?;
+        self.core = core.ok_or_else(|| not_found_response("connection"))?;
         self.cores = self.core + 1;
         self.from = slot;
         self.which.only = Some(ConnId { slot, generation });
         Ok(self)
     }
 
-    pub(super) fn first(&self) -> ListStep {
-        self.ask()
+    pub(super) fn first_step(&self) -> ListStep {
+        self.query_step()
     }
 
-    fn ask(&self) -> ListStep {
+    fn query_step(&self) -> ListStep {
         if self.core >= self.cores {
             return ListStep::Done;
         }
@@ -175,19 +175,19 @@ impl CoreList {
             _ => self.limit.saturating_sub(self.count()),
         };
         let about = match self.kind {
-            ListKind::Session => About::Session(self.which.text.clone().unwrap_or_default()),
-            ListKind::Sessions => About::Sessions { text: self.which.text.clone(), limit },
-            ListKind::Slow => About::Cuts { text: self.which.text.clone(), limit },
+            ListKind::Session => QuerySubject::Session(self.which.text.clone().unwrap_or_default()),
+            ListKind::Sessions => QuerySubject::Sessions { text: self.which.text.clone(), limit },
+            ListKind::Slow => QuerySubject::Cuts { text: self.which.text.clone(), limit },
             _ => {
                 let end = matches!(self.kind, ListKind::Disconnect { .. });
-                About::Connections { which: self.which.clone(), from: self.from, limit, end }
+                QuerySubject::Connections { which: self.which.clone(), from: self.from, limit, end }
             }
         };
         ListStep::Ask(CoreId(self.core), self.number, about)
     }
 
     /// Adds a core's reply, and returns the next step. Returns `None` for a reply to an earlier query.
-    pub(super) fn take(&mut self, number: u64, mut answer: Report) -> Option<ListStep> {
+    pub(super) fn add_reply(&mut self, number: u64, mut answer: QueryResult) -> Option<ListStep> {
         if number != self.number {
             return None;
         }
@@ -204,19 +204,19 @@ impl CoreList {
         }
         match answer.next.filter(|_| self.kind != ListKind::One) {
             Some(next) => self.from = next,
-            None => self.next_core(),
+            None => self.advance_to_next_core(),
         }
         self.number += 1;
         let is_full = !self.kind.is_ranked() && (self.count() >= self.limit || self.bytes >= BYTES_MAX);
-        Some(if is_full { ListStep::Done } else { self.ask() })
+        Some(if is_full { ListStep::Done } else { self.query_step() })
     }
 
     /// Skips the current core after a timeout.
     pub(super) fn skip_core(&mut self) -> ListStep {
         self.unanswered.push(self.core);
-        self.next_core();
+        self.advance_to_next_core();
         self.number += 1;
-        self.ask()
+        self.query_step()
     }
 
     /// Returns how many entries have been listed or disconnected.
@@ -224,7 +224,7 @@ impl CoreList {
         self.entries.len() + self.disconnected
     }
 
-    fn next_core(&mut self) {
+    fn advance_to_next_core(&mut self) {
         self.core += 1;
         self.from = 0;
     }
@@ -234,13 +234,13 @@ impl CoreList {
         matches!(self.kind, ListKind::Disconnect { .. }).then_some(self.disconnected)
     }
 
-    pub(super) fn response(mut self) -> Response {
+    pub(super) fn into_response(mut self) -> Response {
         let mut body = ObjectWriter::with_capacity(64 + self.bytes);
         match self.kind {
             ListKind::One | ListKind::Session | ListKind::Disconnect { is_named: true }
                 if self.count() == 0 && self.unanswered.is_empty() =>
             {
-                return unknown(if self.kind == ListKind::Session { "session" } else { "connection" });
+                return not_found_response(if self.kind == ListKind::Session { "session" } else { "connection" });
             }
             ListKind::One | ListKind::Session if !self.entries.is_empty() => {
                 return json_response(200, Vec::new(), self.entries.remove(0).json);
@@ -265,42 +265,42 @@ impl CoreList {
     }
 }
 
-pub(super) fn kind_of(word: &str) -> Result<ConnectionKind, Response> {
+pub(super) fn parse_connection_kind(word: &str) -> Result<ConnectionKind, Response> {
     ConnectionKind::members()
         .find(|kind| kind.word() == word)
-        .ok_or_else(|| refused("kind: must be http, sse or websocket"))
+        .ok_or_else(|| bad_request("kind: must be http, sse or websocket"))
 }
 
 /// Decodes a percent-encoded path segment.
-pub(super) fn path_segment(segment: &str) -> Result<String, Response> {
+pub(super) fn decode_path_segment(segment: &str) -> Result<String, Response> {
     // Unlike in a query, `+` does not mean a space.
     form_decode(&segment.replace('+', "%2B"))
         .map(Cow::into_owned)
-        .map_err(|_| refused("path: invalid percent-encoding"))
+        .map_err(|_| bad_request("path: invalid percent-encoding"))
 }
 
 /// Returns a query parameter, unless it is empty.
-pub(super) fn text(target: Target<'_>, name: &'static str) -> Result<Option<String>, Response> {
+pub(super) fn query_parameter(target: Target<'_>, name: &'static str) -> Result<Option<String>, Response> {
     match target.first(name) {
         None => Ok(None),
         Some(Ok(text)) => Ok(Some(text.into_owned()).filter(|text| !text.is_empty())),
-        Some(Err(_)) => Err(refused(format!("{name}: invalid percent-encoding"))),
+        Some(Err(_)) => Err(bad_request(format!("{name}: invalid percent-encoding"))),
     }
 }
 
 /// Returns the requested page size, which is at least 1.
-pub(super) fn limit(target: Target<'_>) -> Result<usize, Response> {
-    let Some(limit) = text(target, "limit")? else { return Ok(DEFAULT_ENTRIES) };
+pub(super) fn parse_page_size(target: Target<'_>) -> Result<usize, Response> {
+    let Some(limit) = query_parameter(target, "limit")? else { return Ok(DEFAULT_ENTRIES) };
     let limit = limit.parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
-    limit.ok_or_else(|| refused(format!("limit: must be an integer from 1 to {ENTRIES_MAX}")))
+    limit.ok_or_else(|| bad_request(format!("limit: must be an integer from 1 to {ENTRIES_MAX}")))
 }
 
 /// Builds a 400 response whose detail is `rule`.
-pub(super) fn refused(rule: impl Into<Cow<'static, str>>) -> Response {
+pub(super) fn bad_request(rule: impl Into<Cow<'static, str>>) -> Response {
     Refusal::new(HttpCode::BadRequest, rule).response(Vec::new())
 }
 
-fn unknown(what: &str) -> Response {
+fn not_found_response(what: &str) -> Response {
     Refusal::new(HttpCode::NotFound, format!("no such {what}")).response(Vec::new())
 }
 
@@ -308,79 +308,91 @@ fn unknown(what: &str) -> Response {
 mod tests {
     use super::*;
 
-    fn entry(rank: u64, json: &str) -> ReportRow {
-        ReportRow { rank, json: json.into() }
+    fn entry(rank: u64, json: &str) -> QueryRow {
+        QueryRow { rank, json: json.into() }
     }
 
-    fn listing(query: &str) -> CoreList {
-        CoreList::connections(Target::parse(query), 2).unwrap()
+    fn connections_collector(query: &str) -> ListCollector {
+        ListCollector::for_connections(Target::parse(query), 2).unwrap()
     }
 
     /// Returns a query's core, first slot and limit, or `None` if the list is complete.
-    fn asked(step: ListStep) -> Option<(u16, u32, usize)> {
+    fn query_fields(step: ListStep) -> Option<(u16, u32, usize)> {
         match step {
-            ListStep::Ask(core, _, About::Connections { from, limit, .. }) => Some((core.0, from, limit)),
+            ListStep::Ask(core, _, QuerySubject::Connections { from, limit, .. }) => Some((core.0, from, limit)),
             ListStep::Ask(..) => panic!("expected a query about connections"),
             ListStep::Done => None,
         }
     }
 
-    fn body(listing: CoreList) -> String {
-        String::from_utf8(listing.response().body.into_owned()).unwrap()
+    fn response_body(listing: ListCollector) -> String {
+        String::from_utf8(listing.into_response().body.into_owned()).unwrap()
     }
 
     #[test]
     fn a_disconnect_is_not_limited_by_the_page_size() {
-        let mut all = CoreList::disconnecting(Selection::default(), 5, 2);
-        let large = || Report { rows: vec![entry(0, &"1".repeat(BYTES_MAX)), entry(0, "2")], next: None };
-        assert_eq!(asked(all.take(0, large()).unwrap()), Some((1, 0, 3)));
-        assert_eq!(asked(all.take(1, large()).unwrap()), None);
-        assert_eq!(body(all), r#"{"disconnected":4}"#);
+        let mut all = ListCollector::for_disconnect(ConnectionFilter::default(), 5, 2);
+        let large = || QueryResult { rows: vec![entry(0, &"1".repeat(BYTES_MAX)), entry(0, "2")], next: None };
+        assert_eq!(query_fields(all.add_reply(0, large()).unwrap()), Some((1, 0, 3)));
+        assert_eq!(query_fields(all.add_reply(1, large()).unwrap()), None);
+        assert_eq!(response_body(all), r#"{"disconnected":4}"#);
     }
 
     #[test]
     fn next_page_continues_after_the_previous_one() {
-        let mut first = listing("/connections?limit=3");
-        assert_eq!(asked(first.first()), Some((0, 0, 3)));
-        let slice = Report { rows: vec![entry(0, "1")], next: Some(4096) };
-        assert_eq!(asked(first.take(0, slice).unwrap()), Some((0, 4096, 2)));
-        assert!(first.take(0, Report::default()).is_none(), "a response to an earlier query should be ignored");
-        assert_eq!(asked(first.take(1, Report { rows: vec![entry(0, "2")], next: None }).unwrap()), Some((1, 0, 1)));
-        let last = Report { rows: vec![entry(0, "3")], next: Some(7) };
-        assert_eq!(asked(first.take(2, last).unwrap()), None);
-        assert_eq!(body(first), r#"{"connections":[1,2,3],"next":"1-7"}"#);
-        let mut second = listing("/connections?after=1-7");
-        assert_eq!(asked(second.first()), Some((1, 7, DEFAULT_ENTRIES)));
-        assert_eq!(asked(second.take(0, Report::default()).unwrap()), None);
-        assert_eq!(body(second), r#"{"connections":[]}"#);
+        let mut first = connections_collector("/connections?limit=3");
+        assert_eq!(query_fields(first.first_step()), Some((0, 0, 3)));
+        let slice = QueryResult { rows: vec![entry(0, "1")], next: Some(4096) };
+        assert_eq!(query_fields(first.add_reply(0, slice).unwrap()), Some((0, 4096, 2)));
+        assert!(
+            first.add_reply(0, QueryResult::default()).is_none(),
+            "a response to an earlier query should be ignored"
+        );
+        assert_eq!(
+            query_fields(first.add_reply(1, QueryResult { rows: vec![entry(0, "2")], next: None }).unwrap()),
+            Some((1, 0, 1))
+        );
+        let last = QueryResult { rows: vec![entry(0, "3")], next: Some(7) };
+        assert_eq!(query_fields(first.add_reply(2, last).unwrap()), None);
+        assert_eq!(response_body(first), r#"{"connections":[1,2,3],"next":"1-7"}"#);
+        let mut second = connections_collector("/connections?after=1-7");
+        assert_eq!(query_fields(second.first_step()), Some((1, 7, DEFAULT_ENTRIES)));
+        assert_eq!(query_fields(second.add_reply(0, QueryResult::default()).unwrap()), None);
+        assert_eq!(response_body(second), r#"{"connections":[]}"#);
     }
 
     #[test]
     fn sorting_by_queue_merges_all_cores_largest_first() {
-        let mut top = listing("/connections?sort=queue&limit=2");
+        let mut top = connections_collector("/connections?sort=queue&limit=2");
         let all = vec![entry(5, "5"), entry(9, "9"), entry(7, "7")];
-        assert_eq!(asked(top.take(0, Report { rows: all, next: None }).unwrap()), Some((1, 0, ENTRIES_MAX)));
-        assert_eq!(asked(top.take(1, Report { rows: vec![entry(8, "8")], next: None }).unwrap()), None);
-        assert_eq!(body(top), r#"{"connections":[9,8]}"#);
+        assert_eq!(
+            query_fields(top.add_reply(0, QueryResult { rows: all, next: None }).unwrap()),
+            Some((1, 0, ENTRIES_MAX))
+        );
+        assert_eq!(
+            query_fields(top.add_reply(1, QueryResult { rows: vec![entry(8, "8")], next: None }).unwrap()),
+            None
+        );
+        assert_eq!(response_body(top), r#"{"connections":[9,8]}"#);
     }
 
     #[test]
     fn unresponsive_core_is_skipped_and_reported() {
-        let mut page = listing("/connections");
-        assert_eq!(asked(page.skip_core()), Some((1, 0, DEFAULT_ENTRIES)));
-        assert!(page.take(0, Report { rows: vec![entry(0, "late")], next: None }).is_none());
-        assert_eq!(asked(page.take(1, Report::default()).unwrap()), None);
-        assert_eq!(body(page), r#"{"connections":[],"unanswered":[0]}"#);
+        let mut page = connections_collector("/connections");
+        assert_eq!(query_fields(page.skip_core()), Some((1, 0, DEFAULT_ENTRIES)));
+        assert!(page.add_reply(0, QueryResult { rows: vec![entry(0, "late")], next: None }).is_none());
+        assert_eq!(query_fields(page.add_reply(1, QueryResult::default()).unwrap()), None);
+        assert_eq!(response_body(page), r#"{"connections":[],"unanswered":[0]}"#);
     }
 
     #[test]
     fn lookup_by_id_queries_only_that_core() {
-        let mut one = CoreList::connection("1-44-2", 3).unwrap();
-        assert_eq!(asked(one.first()), Some((1, 44, 1)));
-        assert_eq!(asked(one.take(0, Report { rows: Vec::new(), next: Some(4140) }).unwrap()), None);
-        assert_eq!(one.response().status, 404);
+        let mut one = ListCollector::for_connection("1-44-2", 3).unwrap();
+        assert_eq!(query_fields(one.first_step()), Some((1, 44, 1)));
+        assert_eq!(query_fields(one.add_reply(0, QueryResult { rows: Vec::new(), next: Some(4140) }).unwrap()), None);
+        assert_eq!(one.into_response().status, 404);
         for id in ["", "1", "1-2", "3-0-0", "1-2-3-4", "a-b-c", "1-2-", "-1-2-3", "99999999999-1-1"] {
-            assert_eq!(CoreList::connection(id, 3).unwrap_err().status, 404, "{id}");
+            assert_eq!(ListCollector::for_connection(id, 3).unwrap_err().status, 404, "{id}");
         }
     }
 
@@ -394,7 +406,8 @@ mod tests {
             ("after=x", "after"),
             ("q=%zz", "q"),
         ] {
-            let refusal = CoreList::connections(Target::parse(&format!("/connections?{query}")), 1).unwrap_err();
+            let refusal =
+                ListCollector::for_connections(Target::parse(&format!("/connections?{query}")), 1).unwrap_err();
             let text = String::from_utf8(refusal.body.into_owned()).unwrap();
             assert!(refusal.status == 400 && text.contains(&format!("\"detail\":\"{rule}:")), "{query}: {text}");
         }

@@ -3,21 +3,22 @@
 //! The admin listener runs [`AdminListener`] on a dedicated event loop with its own port. The relay's clients cannot
 //! use up the admin listener's connections, so it responds even while the relay is overloaded, shutting down or hung.
 //! The admin listener is disabled by default. The admin thread reads the cores' counters directly. To list connections
-//! or sessions, the admin thread asks one core at a time for a few entries ([`watch`](crate::gateway::watch)).
+//! or sessions, the admin thread asks one core at a time for a few entries ([`admin_queries`](crate::gateway::admin_queries)).
 //!
 //! Lists are limited in size, and contain no event payloads or secrets. No admin request blocks the admin thread or a
 //! core. An admin client that does not read its stream misses messages and is then disconnected.
 
 mod accounts;
 mod action;
+mod compat;
 pub mod endpoints;
-mod history;
 mod listing;
+mod live_stats;
 mod page;
 mod principals;
+pub mod relay_handles;
 mod state;
 mod tail;
-pub mod watched;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,24 +28,25 @@ use crate::engine::service::{
     ConnId, CoreId, Ending, Group, Mail, Outbox, Post, Response, Verdict, WebSocketClose, Work,
 };
 use crate::engine::spawn;
-use crate::gateway::watch::Report;
+use crate::gateway::admin_queries::QueryResult;
 use crate::ops::metrics::{AdminAction, AdminOutcome};
-use crate::protocol::by_conn::ByConn;
+use crate::protocol::conn_map::ConnMap;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::Path;
 use crate::protocol::{Protocol, Refused, Request, binding};
 use crate::store::accounts::handle::AccountsHandle;
 use crate::wire::http1::StreamFraming;
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
 use accounts::AccountCall;
 use action::Action;
+pub use compat::root::*;
 use endpoints::{AccountRoute, AdminEndpoint, PATHS};
-use history::History;
-use listing::{CoreList, ListStep};
-use tail::Tail;
-use watched::WatchedRelay;
+use listing::{ListCollector, ListStep};
+use live_stats::StatsHistory;
+use relay_handles::RelayHandles;
+use tail::TailStream;
 
 /// The timeout for a core's reply, after which the core is skipped.
 const CORE_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +62,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub enum AdminMail {
     /// A core's reply to the numbered query that was made for a connection.
-    Report(ConnId, u64, Report),
+    Report(ConnId, u64, QueryResult),
     /// The response to a connection's request.
     Answer(ConnId, Response),
     /// SSE messages for a `/tail` stream, or `None` at its end.
@@ -86,18 +88,18 @@ const GROUP: Group = Group(0);
 /// The protocol that serves the admin API.
 #[derive(Debug)]
 pub struct AdminListener {
-    watched: Arc<WatchedRelay>,
-    listings: ByConn<CoreList>,
+    watched: Arc<RelayHandles>,
+    listings: ConnMap<ListCollector>,
     /// Actions whose body is being read.
-    actions: ByConn<Action>,
+    actions: ConnMap<Action>,
     /// The account database, if the device relay is on.
     accounts: Option<AccountsHandle>,
     /// Account requests whose body is being read.
-    account_calls: ByConn<AccountCall>,
-    history: History,
+    account_calls: ConnMap<AccountCall>,
+    history: StatsHistory,
     /// The `/live` streams.
     live_streams: Vec<(ConnId, StreamFraming)>,
-    tails: ByConn<Tail>,
+    tails: ConnMap<TailStream>,
     next_second: Deadline,
     /// When the temporary log filter expires, if one is set.
     log_until: Option<Deadline>,
@@ -106,17 +108,17 @@ pub struct AdminListener {
 impl AdminListener {
     /// Creates the admin protocol for a relay.
     #[must_use]
-    pub fn new(watched: Arc<WatchedRelay>) -> Self {
-        let history = History::new(&watched);
+    pub fn new(watched: Arc<RelayHandles>) -> Self {
+        let history = StatsHistory::new(&watched);
         Self {
             watched,
-            listings: ByConn::default(),
-            actions: ByConn::default(),
+            listings: ConnMap::default(),
+            actions: ConnMap::default(),
             accounts: None,
-            account_calls: ByConn::default(),
+            account_calls: ConnMap::default(),
             history,
             live_streams: Vec::new(),
-            tails: ByConn::default(),
+            tails: ConnMap::default(),
             next_second: Deadline(0),
             log_until: None,
         }
@@ -128,7 +130,12 @@ impl AdminListener {
     }
 
     /// Starts a request to the account API.
-    fn call_accounts(&mut self, conn: ConnId, route: AccountRoute, request: &Request<'_>) -> Result<Verdict, Response> {
+    fn start_account_request(
+        &mut self,
+        conn: ConnId,
+        route: AccountRoute,
+        request: &Request<'_>,
+    ) -> Result<Verdict, Response> {
         let call = AccountCall::new(route, request)?;
         if matches!(route, AccountRoute::Add | AccountRoute::IssueToken | AccountRoute::IssueKey) {
             return Ok(request_json_body(request, || self.account_calls.insert(conn, call)));
@@ -141,7 +148,7 @@ impl AdminListener {
         match step {
             ListStep::Ask(core, number, about) => {
                 out.arm(conn, out.now().after(CORE_REPLY_TIMEOUT));
-                self.watched.ask(core, about, conn, number);
+                self.watched.query_core(core, about, conn, number);
             }
             ListStep::Done => {
                 let Some(listing) = self.listings.remove(conn) else { return };
@@ -153,21 +160,21 @@ impl AdminListener {
                         AdminOutcome::Done,
                     );
                 }
-                out.respond(conn, listing.response());
+                out.respond(conn, listing.into_response());
             }
         }
     }
 
-    fn list(&mut self, out: &mut dyn Outbox, conn: ConnId, listing: CoreList) {
-        let step = listing.first();
+    fn start_list(&mut self, out: &mut dyn Outbox, conn: ConnId, listing: ListCollector) {
+        let step = listing.first_step();
         self.listings.insert(conn, listing);
         self.advance_list(out, conn, step);
     }
 
     /// Performs an action whose body has arrived.
-    fn act(&mut self, out: &mut dyn Outbox, conn: ConnId, action: Action, body: &[u8]) {
-        match action.read(body, &self.watched) {
-            Ok(action::ActionStep::Disconnect(listing)) => self.list(out, conn, listing),
+    fn perform_action(&mut self, out: &mut dyn Outbox, conn: ConnId, action: Action, body: &[u8]) {
+        match action.parse_and_start(body, &self.watched) {
+            Ok(action::ActionStep::Disconnect(listing)) => self.start_list(out, conn, listing),
             Ok(action::ActionStep::Reload) => self.reload(out, conn),
             Ok(action::ActionStep::Log(time, response)) => {
                 self.log_until = Some(out.now().after(time));
@@ -179,36 +186,36 @@ impl AdminListener {
 
     /// Reloads the settings on a separate thread, because reading files blocks.
     fn reload(&self, out: &mut dyn Outbox, conn: ConnId) {
-        let (watched, send) = (Arc::clone(&self.watched), self.watched.sender());
+        let (watched, send) = (Arc::clone(&self.watched), self.watched.mail_sender());
         let work = move || {
             let outcome = watched.steering.reload();
             let done = if outcome.is_ok() { AdminOutcome::Done } else { AdminOutcome::Refused };
             watched.record_action(AdminAction::Reload, "the settings", done);
-            send(AdminMail::Answer(conn, action::reloaded(outcome)));
+            send(AdminMail::Answer(conn, action::reload_response(outcome)));
         };
         if spawn("admin-reload", work).is_err() {
             let refusal = Refusal::new(HttpCode::Busy, "cannot start a thread; retry later");
-            out.respond(conn, refusal.response(refusal::come_back_later()));
+            out.respond(conn, refusal.response(refusal::retry_after_header()));
         }
     }
 
-    fn open_live(&mut self, out: &mut dyn Outbox, conn: ConnId, framing: StreamFraming) {
-        out.open_event_stream(conn, binding::event_stream(GROUP, b": \n\n", HEARTBEAT));
+    fn open_live_stream(&mut self, out: &mut dyn Outbox, conn: ConnId, framing: StreamFraming) {
+        out.open_event_stream(conn, binding::sse_response_start(GROUP, b": \n\n", HEARTBEAT));
         let mut first = Vec::new();
-        framing.encode(&mut first, &self.history.message());
+        framing.encode(&mut first, &self.history.initial_sse_message());
         out.push_always(conn, &first, 0);
         self.live_streams.push((conn, framing));
     }
 
-    fn open_tail(&mut self, out: &mut dyn Outbox, conn: ConnId, request: &Request<'_>) -> Result<(), Response> {
+    fn open_tail_stream(&mut self, out: &mut dyn Outbox, conn: ConnId, request: &Request<'_>) -> Result<(), Response> {
         if self.tails.iter().count() >= TAILS_MAX {
             return Err(Refusal::new(HttpCode::Busy, "too many /tail streams are open; close one and retry")
-                .response(refusal::come_back_later()));
+                .response(refusal::retry_after_header()));
         }
-        let tail = Tail::start(&self.watched, conn, request).map_err(|_| {
-            Refusal::new(HttpCode::Busy, "cannot start a thread; retry later").response(refusal::come_back_later())
+        let tail = TailStream::start(&self.watched, conn, request).map_err(|_| {
+            Refusal::new(HttpCode::Busy, "cannot start a thread; retry later").response(refusal::retry_after_header())
         })?;
-        out.open_event_stream(conn, binding::event_stream(GROUP, b": \n\n", HEARTBEAT));
+        out.open_event_stream(conn, binding::sse_response_start(GROUP, b": \n\n", HEARTBEAT));
         self.tails.insert(conn, tail);
         Ok(())
     }
@@ -220,7 +227,7 @@ impl AdminListener {
             self.watched.steering.log_through(None);
         }
         self.watched.own_metrics.not_ready.set(u64::from(!self.watched.vitals.is_ready()));
-        let second = self.history.tick(&self.watched, out.time_of_day());
+        let second = self.history.record_sample(&self.watched, out.time_of_day());
         let mut message = b"event: second\ndata: ".to_vec();
         message.extend_from_slice(second);
         message.extend_from_slice(b"\n\n");
@@ -273,11 +280,12 @@ impl Protocol for AdminListener {
             Verdict::Respond(json_response(if is_healthy { 200 } else { 503 }, Vec::new(), body.to_vec()))
         };
         let listing = match endpoint {
-            AdminEndpoint::Page(file) => return Verdict::Respond(page::answer(file, request.head)),
+            AdminEndpoint::Page(file) => return Verdict::Respond(page::file_response(file, request.head)),
             AdminEndpoint::Livez => return probe(watched.vitals.is_live()),
             AdminEndpoint::Readyz => return probe(watched.vitals.is_ready()),
             AdminEndpoint::State if request.target.path == principals::PATH => {
-                let (Ok(response) | Err(response)) = principals::list(watched.metrics.principals(), request.target);
+                let (Ok(response) | Err(response)) =
+                    principals::list_response(watched.metrics.principals(), request.target);
                 return Verdict::Respond(response);
             }
             AdminEndpoint::State => {
@@ -285,15 +293,15 @@ impl Protocol for AdminListener {
                 return Verdict::Respond(json_response(
                     200,
                     Vec::new(),
-                    state::document(watched, uptime, self.history.busy_percent()),
+                    state::state_json(watched, uptime, self.history.busy_percent()),
                 ));
             }
             AdminEndpoint::Live => {
-                self.open_live(out.outbox(), conn, StreamFraming::of(request.head.version));
+                self.open_live_stream(out.outbox(), conn, StreamFraming::for_version(request.head.version));
                 return Verdict::Later;
             }
             AdminEndpoint::Tail => {
-                return match self.open_tail(out.outbox(), conn, request) {
+                return match self.open_tail_stream(out.outbox(), conn, request) {
                     Ok(()) => Verdict::Later,
                     Err(response) => Verdict::Respond(response),
                 };
@@ -302,17 +310,19 @@ impl Protocol for AdminListener {
                 return request_json_body(request, || self.actions.insert(conn, Action::new(kind, request.segment)));
             }
             AdminEndpoint::Accounts(route) => {
-                return self.call_accounts(conn, route, request).unwrap_or_else(Verdict::Respond);
+                return self.start_account_request(conn, route, request).unwrap_or_else(Verdict::Respond);
             }
-            AdminEndpoint::Connections => CoreList::connections(request.target, watched.cores),
-            AdminEndpoint::Connection => CoreList::connection(request.segment.unwrap_or_default(), watched.cores),
-            AdminEndpoint::Sessions => CoreList::sessions(request.target, watched.cores),
-            AdminEndpoint::Session => CoreList::session(request.segment.unwrap_or_default(), watched.cores),
-            AdminEndpoint::Slow => CoreList::slow(request.target, watched.cores),
+            AdminEndpoint::Connections => ListCollector::for_connections(request.target, watched.cores),
+            AdminEndpoint::Connection => {
+                ListCollector::for_connection(request.segment.unwrap_or_default(), watched.cores)
+            }
+            AdminEndpoint::Sessions => ListCollector::for_sessions(request.target, watched.cores),
+            AdminEndpoint::Session => ListCollector::for_session(request.segment.unwrap_or_default(), watched.cores),
+            AdminEndpoint::Slow => ListCollector::for_slow_consumers(request.target, watched.cores),
         };
         match listing {
             Ok(listing) => {
-                self.list(out.outbox(), conn, listing);
+                self.start_list(out.outbox(), conn, listing);
                 Verdict::Later
             }
             Err(response) => Verdict::Respond(response),
@@ -320,14 +330,14 @@ impl Protocol for AdminListener {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        refusal::refused_response(refused)
+        refusal::rejection_response(refused)
     }
 
     fn health(&self, _: &mut ObjectWriter) {}
 
     fn on_body(&mut self, out: &mut dyn Post<AdminMail>, conn: ConnId, _: u32, body: Vec<u8>) {
         if let Some(action) = self.actions.remove(conn) {
-            self.act(out.outbox(), conn, action, &body);
+            self.perform_action(out.outbox(), conn, action, &body);
         } else if let Some(call) = self.account_calls.remove(conn)
             && let Err(response) = call.submit(body, conn, self.accounts.as_ref(), &self.watched)
         {
@@ -337,7 +347,7 @@ impl Protocol for AdminListener {
 
     /// Skips a core whose reply has timed out.
     fn on_alarm(&mut self, out: &mut dyn Post<AdminMail>, conn: ConnId) {
-        if let Some(step) = self.listings.get_mut(conn).map(CoreList::skip_core) {
+        if let Some(step) = self.listings.get_mut(conn).map(ListCollector::skip_core) {
             self.advance_list(out.outbox(), conn, step);
         }
     }
@@ -349,7 +359,7 @@ impl Protocol for AdminListener {
     fn on_mail(&mut self, out: &mut dyn Post<AdminMail>, _: CoreId, mail: AdminMail) {
         match mail {
             AdminMail::Report(conn, number, answer) => {
-                let step = self.listings.get_mut(conn).and_then(|listing| listing.take(number, answer));
+                let step = self.listings.get_mut(conn).and_then(|listing| listing.add_reply(number, answer));
                 if let Some(step) = step {
                     self.advance_list(out.outbox(), conn, step);
                 }
@@ -357,7 +367,7 @@ impl Protocol for AdminListener {
             AdminMail::Answer(conn, response) => out.outbox().respond(conn, response),
             AdminMail::Tail(conn, Some(messages)) => {
                 if let Some(tail) = self.tails.get(conn) {
-                    tail.show(out.outbox(), conn, &messages);
+                    tail.queue_messages(out.outbox(), conn, &messages);
                 }
             }
             AdminMail::Tail(conn, None) => out.outbox().end_event_stream(conn, b": the relay ended the stream\n\n"),

@@ -2,10 +2,10 @@
 
 use serde::Serialize;
 
-use super::listing::{limit, refused, text};
+use super::listing::{bad_request, parse_page_size, query_parameter};
 use crate::engine::service::Response;
-use crate::ops::principals::{PrincipalTable, UsageMeasure, UsageReport, top};
-use crate::wire::http1::answer::json_response;
+use crate::ops::principals::{PrincipalTable, UsageMeasure, UsageReport, top_reports};
+use crate::wire::http1::response_value::json_response;
 use crate::wire::url::Target;
 
 pub(super) const PATH: &str = "/principals";
@@ -28,13 +28,14 @@ struct PrincipalList<'a> {
 }
 
 /// Builds the list, or the refusal of an invalid parameter.
-pub(super) fn list(table: &PrincipalTable, target: Target<'_>) -> Result<Response, Response> {
-    let (sort, search, count) = (text(target, "sort")?, text(target, "q")?, limit(target)?);
+pub(super) fn list_response(table: &PrincipalTable, target: Target<'_>) -> Result<Response, Response> {
+    let (sort, search, count) =
+        (query_parameter(target, "sort")?, query_parameter(target, "q")?, parse_page_size(target)?);
     let Some((_, measure)) = SORT_KEYS.iter().find(|(name, _)| sort.as_ref().is_none_or(|sort| sort == name)) else {
-        return Err(refused(format!("sort: must be one of {}", SORT_KEYS.map(|(name, _)| name).join(", "))));
+        return Err(bad_request(format!("sort: must be one of {}", SORT_KEYS.map(|(name, _)| name).join(", "))));
     };
-    let mut reports = table.reports();
+    let mut reports = table.usage_reports();
     reports.retain(|report| search.as_ref().is_none_or(|search| report.principal.contains(search)));
-    let list = PrincipalList { principals: top(&mut reports, *measure, count) };
+    let list = PrincipalList { principals: top_reports(&mut reports, *measure, count) };
     Ok(json_response(200, Vec::new(), simd_json::to_vec(&list).expect("a report has only strings and integers")))
 }

@@ -22,7 +22,7 @@ use crate::protocol::Request;
 use crate::wire::http1::StreamFraming;
 
 use super::AdminMail;
-use super::watched::WatchedRelay;
+use super::relay_handles::RelayHandles;
 
 /// The byte limit for one message, for the queue between the two threads, and for the viewer's write queue. Events
 /// above it are dropped.
@@ -45,14 +45,14 @@ struct TailState {
 
 /// The listener's handle for one stream. Dropping it stops the thread.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct TailStream {
     framing: StreamFraming,
     state: Arc<TailState>,
 }
 
-impl Tail {
+impl TailStream {
     /// Starts the subscriber thread for `GET /tail?filter=&capture=&sample=`.
-    pub(super) fn start(watched: &WatchedRelay, conn: ConnId, request: &Request<'_>) -> io::Result<Self> {
+    pub(super) fn start(watched: &RelayHandles, conn: ConnId, request: &Request<'_>) -> io::Result<Self> {
         let parameter = |name| request.target.first(name).and_then(Result::ok);
         // The configured capture ceiling caps the requested level.
         let level = |word: &str| LEVELS.iter().position(|level| *level == word);
@@ -69,7 +69,7 @@ impl Tail {
         }
         head.push_str("\r\n");
         let state = Arc::<TailState>::default();
-        let (send, address, shared) = (watched.sender(), watched.address.clone(), Arc::clone(&state));
+        let (send, address, shared) = (watched.mail_sender(), watched.address.clone(), Arc::clone(&state));
         let engine = watched.engine.clone();
         spawn("admin-tail", move || {
             let forward = |messages: Vec<u8>| {
@@ -77,14 +77,15 @@ impl Tail {
                 send(AdminMail::Tail(conn, Some(messages)));
             };
             // The viewer's stream ends the same way after an error as after a normal close.
-            let _ended = connect(&engine, &address).and_then(|stream| follow(stream, &head, sample, &shared, forward));
+            let _ended =
+                connect(&engine, &address).and_then(|stream| forward_events(stream, &head, sample, &shared, forward));
             send(AdminMail::Tail(conn, None));
         })?;
-        Ok(Self { framing: StreamFraming::of(request.head.version), state })
+        Ok(Self { framing: StreamFraming::for_version(request.head.version), state })
     }
 
     /// Queues messages for the viewer, after a comment that counts any dropped events.
-    pub(super) fn show(&self, out: &mut dyn Outbox, conn: ConnId, messages: &[u8]) {
+    pub(super) fn queue_messages(&self, out: &mut dyn Outbox, conn: ConnId, messages: &[u8]) {
         self.state.waiting.fetch_sub(messages.len(), Ordering::Relaxed);
         let dropped = self.state.dropped.swap(0, Ordering::Relaxed);
         let mut framed = Vec::with_capacity(messages.len() + 64);
@@ -98,7 +99,7 @@ impl Tail {
     }
 }
 
-impl Drop for Tail {
+impl Drop for TailStream {
     fn drop(&mut self) {
         self.state.is_closed.store(true, Ordering::Relaxed);
     }
@@ -109,13 +110,13 @@ fn connect(engine: &EngineHandle, address: &ListenAddress) -> io::Result<TcpStre
     match address {
         // Bypass TLS, because the certificate may be invalid for a local address.
         _ if engine.uses_tls() => Ok(OwnedFd::from(engine.connect()?).into()),
-        ListenAddress::Inet(address) => TcpStream::connect_timeout(&reachable(*address), IO_TIMEOUT),
+        ListenAddress::Inet(address) => TcpStream::connect_timeout(&wildcard_to_loopback(*address), IO_TIMEOUT),
         ListenAddress::Unix(path) => Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
     }
 }
 
 /// Replaces a wildcard address with the loopback address.
-fn reachable(address: SocketAddr) -> SocketAddr {
+fn wildcard_to_loopback(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -125,7 +126,7 @@ fn reachable(address: SocketAddr) -> SocketAddr {
 }
 
 /// Requests the event stream and forwards its messages until the viewer or the relay closes.
-fn follow(
+fn forward_events(
     mut stream: TcpStream,
     head: &str,
     sample: u64,
@@ -146,7 +147,7 @@ fn follow(
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
-        for message in messages.take(buffer.get(..read).unwrap_or_default()) {
+        for message in messages.feed(buffer.get(..read).unwrap_or_default()) {
             let Some(message) = message else {
                 state.dropped.fetch_add(1, Ordering::Relaxed);
                 continue;
@@ -177,7 +178,7 @@ struct SseSplitter {
 
 impl SseSplitter {
     /// Returns the messages that `bytes` complete, with `None` in place of each oversized one.
-    fn take(&mut self, mut bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
+    fn feed(&mut self, mut bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
         let mut complete = Vec::new();
         while !bytes.is_empty() {
             let line = memchr::memchr(b'\n', bytes).map_or(bytes.len(), |at| at + 1);
@@ -205,9 +206,9 @@ impl SseSplitter {
 mod tests {
     use super::*;
 
-    fn messages(stream: &[u8], cut: usize) -> Vec<Option<String>> {
+    fn split_messages(stream: &[u8], cut: usize) -> Vec<Option<String>> {
         let mut messages = SseSplitter::default();
-        let taken = stream.chunks(cut).flat_map(|bytes| messages.take(bytes)).collect::<Vec<_>>();
+        let taken = stream.chunks(cut).flat_map(|bytes| messages.feed(bytes)).collect::<Vec<_>>();
         taken.into_iter().map(|message| message.map(|message| String::from_utf8(message).unwrap())).collect()
     }
 
@@ -217,7 +218,7 @@ mod tests {
             b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n: open\n\nid: a\nevent: b\ndata: {}\n\n";
         let expected = vec![Some(": open\n\n".to_owned()), Some("id: a\nevent: b\ndata: {}\n\n".to_owned())];
         for cut in 1..stream.len() {
-            assert_eq!(messages(stream, cut), expected, "cut at {cut}");
+            assert_eq!(split_messages(stream, cut), expected, "cut at {cut}");
         }
     }
 
@@ -226,7 +227,7 @@ mod tests {
         let large = format!("data: {}\n\n", "x".repeat(3 * WAITING_BYTES_MAX));
         let stream = format!("HTTP/1.1 200 OK\r\n\r\ndata: 1\n\n{large}data: 2\n\n");
         let expected = vec![Some("data: 1\n\n".to_owned()), None, Some("data: 2\n\n".to_owned())];
-        assert_eq!(messages(stream.as_bytes(), 64 << 10), expected);
-        assert_eq!(messages(stream.as_bytes(), 1000), expected);
+        assert_eq!(split_messages(stream.as_bytes(), 64 << 10), expected);
+        assert_eq!(split_messages(stream.as_bytes(), 1000), expected);
     }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use crate::ops::scoped::ClaimCondition;
+use crate::ops::auth_settings::ClaimCondition;
 use crate::wire::json::{self, Kind, Value};
 
 /// The claims of a JWT: a JSON object.
@@ -38,14 +38,14 @@ impl<'a> JwtClaims<'a> {
     }
 
     /// Like [`JwtClaims::find`], but treats `null` as a missing claim.
-    pub(super) fn present(self, name: &str) -> Result<Option<Value<'a>>, AmbiguousClaim> {
+    pub(super) fn find_non_null(self, name: &str) -> Result<Option<Value<'a>>, AmbiguousClaim> {
         Ok(self.find(name)?.filter(|value| value.kind != Kind::Null))
     }
 
     /// Returns the non-empty text of a claim, or of the members of an array. A missing or ambiguous claim has none.
-    pub(super) fn scalars(self, name: &str) -> Vec<Cow<'a, str>> {
+    pub(super) fn scalar_values(self, name: &str) -> Vec<Cow<'a, str>> {
         let claim = self.find(name).ok().flatten();
-        claim.into_iter().flat_map(items).filter_map(scalar_text).filter(|value| !value.is_empty()).collect()
+        claim.into_iter().flat_map(elements_or_self).filter_map(scalar_text).filter(|value| !value.is_empty()).collect()
     }
 }
 
@@ -64,14 +64,14 @@ impl<'a> ClaimLists<'a> {
         let separator = self.separators.get(name);
         let is_scope = matches!(name, "scope" | "scp") && claim.kind != Kind::Array;
         let mut values = Vec::<Cow<'a, str>>::new();
-        for item in items(claim) {
+        for item in elements_or_self(claim) {
             match (scalar_text(item), separator) {
                 (Some(text), Some(separator)) => {
                     values.extend(text.split(separator).map(|part| part.trim().to_owned().into()));
                 }
                 (Some(text), None) if is_scope => values.extend(text.split(' ').map(|word| word.to_owned().into())),
                 (Some(text), None) => values.push(text),
-                (None, _) => values.extend(roles(item)),
+                (None, _) => values.extend(role_names(item)),
             }
         }
         values.retain(|value| !value.is_empty());
@@ -79,7 +79,7 @@ impl<'a> ClaimLists<'a> {
     }
 
     /// Returns the first of the conditions that does not hold.
-    pub(super) fn unmet(self, conditions: &[ClaimCondition]) -> Option<&ClaimCondition> {
+    pub(super) fn first_unmet_condition(self, conditions: &[ClaimCondition]) -> Option<&ClaimCondition> {
         conditions.iter().find(|condition| {
             !self.values(&condition.claim).iter().any(|value| condition.values.iter().any(|wanted| wanted == value))
         })
@@ -87,14 +87,14 @@ impl<'a> ClaimLists<'a> {
 }
 
 /// Returns the members of an array, or else the value itself.
-pub(super) fn items(value: Value<'_>) -> impl Iterator<Item = Value<'_>> {
+pub(super) fn elements_or_self(value: Value<'_>) -> impl Iterator<Item = Value<'_>> {
     value.elements().chain((value.kind != Kind::Array).then_some(value))
 }
 
 /// Returns the keys of an object whose values are objects or `true`.
 ///
 /// Other keys do not name something that the user has: `{"admin":false}` denies a role, and `{"id":7}` is a record.
-fn roles(object: Value<'_>) -> impl Iterator<Item = Cow<'_, str>> {
+fn role_names(object: Value<'_>) -> impl Iterator<Item = Cow<'_, str>> {
     let held = object.members().filter(|member| matches!(member.value.kind, Kind::Object | Kind::True));
     held.filter_map(|member| json::unescape(member.name).ok())
 }

@@ -18,7 +18,7 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-pub(super) fn install() {
+pub(super) fn install_provider() {
     let _already_installed = PROVIDER.install_default();
 }
 
@@ -45,7 +45,7 @@ impl Verifier<Vec<u8>> for RingVerifier {
             DecodingKeyKind::SecretOrDer(bytes) => bytes,
             DecodingKeyKind::RsaModulusExponent { n, e } => {
                 let key = RsaPublicKeyComponents { n, e };
-                return key.verify(rsa(*algorithm)?, message, tag).map_err(|_| Error::new());
+                return key.verify(rsa_parameters(*algorithm)?, message, tag).map_err(|_| Error::new());
             }
         };
         let scheme: &'static dyn VerificationAlgorithm = match (key.family(), algorithm) {
@@ -67,7 +67,7 @@ impl JwtVerifier for RingVerifier {
     }
 }
 
-fn rsa(algorithm: Algorithm) -> Result<&'static RsaParameters, Error> {
+fn rsa_parameters(algorithm: Algorithm) -> Result<&'static RsaParameters, Error> {
     Ok(match algorithm {
         Algorithm::RS256 => &signature::RSA_PKCS1_2048_8192_SHA256,
         Algorithm::RS384 => &signature::RSA_PKCS1_2048_8192_SHA384,

@@ -3,10 +3,10 @@
 
 use serde::Deserialize;
 
+use super::claim_rules::{evaluate, validate};
 use super::claims::JwtClaims;
 use super::grants::TokenGrants;
-use super::mapping::{evaluate, validate};
-use crate::ops::scoped::{ClaimCondition, ClaimRule, ClaimSettings};
+use crate::ops::auth_settings::{ClaimCondition, ClaimRule, ClaimSettings};
 use crate::relay::filter::grants::ActivityGrants;
 use crate::wire::json::{ObjectWriter, scan};
 
@@ -23,10 +23,10 @@ struct ReferenceClaims {
 /// Checks that claims give only the grants that the rules promise, in any order, and that a rule never removes a grant.
 pub fn fuzz_claim_rules(input: &[u8]) {
     let Some((rule, payload)) = str::from_utf8(input).ok().and_then(|text| text.split_once('\n')) else { return };
-    let mut settings = settings();
+    let mut settings = base_claim_settings();
     check_literal_subject(&settings, rule);
     let Ok(document) = scan(payload.as_bytes()) else { return };
-    let granted = decide(&settings, payload.as_bytes());
+    let granted = evaluate_grants(&settings, payload.as_bytes());
     if let Some(granted) = &granted
         && let Ok(claims) = simd_json::from_slice::<ReferenceClaims>(&mut payload.as_bytes().to_vec())
     {
@@ -42,7 +42,7 @@ pub fn fuzz_claim_rules(input: &[u8]) {
     let mut members: Vec<&str> = document.root.members().map(|member| &payload[member.range()]).collect();
     members.reverse();
     let reordered = format!("{{{}}}", members.join(","));
-    match (decide(&settings, payload.as_bytes()), decide(&settings, reordered.as_bytes())) {
+    match (evaluate_grants(&settings, payload.as_bytes()), evaluate_grants(&settings, reordered.as_bytes())) {
         (Some(wider), Some(same)) => {
             assert!(wider.covers(&same) && same.covers(&wider), "the order of claims changed the grants");
             assert!(granted.is_none_or(|granted| wider.covers(&granted)), "a rule removed a grant");
@@ -58,20 +58,25 @@ fn check_literal_subject(settings: &ClaimSettings, subject: &str) {
     for (name, value) in [("aud", "aep-relay"), ("hd", "example.com"), ("sub", subject)] {
         claims.string(name, value);
     }
-    let principal = decide(settings, &claims.finish()).expect("the token is admitted").principal(Default::default());
-    let (grants, prefix) = (ActivityGrants::of(&principal), format!("{subject}/"));
+    let principal =
+        evaluate_grants(settings, &claims.finish()).expect("the token is admitted").principal(Default::default());
+    let (grants, prefix) = (ActivityGrants::for_principal(&principal), format!("{subject}/"));
     assert!(!principal.inspect && grants.read.is_empty() && grants.command.is_empty() && grants.erase.is_empty());
     let is_usable = !subject.is_empty() && !subject.contains(char::is_control);
     for session in [&format!("{prefix}s1"), &prefix.replace('*', "x"), subject, "other/s1"] {
-        assert_eq!(grants.publish.reveals(session, None), is_usable && session.starts_with(&prefix), "{session}");
+        assert_eq!(
+            grants.publish.may_reveal_session(session, None),
+            is_usable && session.starts_with(&prefix),
+            "{session}"
+        );
     }
 }
 
-fn decide(settings: &ClaimSettings, payload: &[u8]) -> Option<TokenGrants> {
+fn evaluate_grants(settings: &ClaimSettings, payload: &[u8]) -> Option<TokenGrants> {
     evaluate(settings, JwtClaims::parse(payload)?, &mut |step| drop(step.to_string())).ok()
 }
 
-fn settings() -> ClaimSettings {
+fn base_claim_settings() -> ClaimSettings {
     let condition = |claim: &str, value: &str| vec![ClaimCondition { claim: claim.into(), values: vec![value.into()] }];
     ClaimSettings {
         audiences: vec!["aep-relay".into()],

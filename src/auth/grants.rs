@@ -38,7 +38,7 @@ impl TokenGrants {
                 "inspect" => {
                     value.text.parse().map(|on| inspect = on).map_err(|_| "this grant must be true or false".to_owned())
                 }
-                "tenant" => tenant_grant(value).map(|grant| tenants = grant),
+                "tenant" => parse_tenant_grant(value).map(|grant| tenants = grant),
                 _ => Err("unknown grant; use publish, read, command, erase, inspect or tenant".to_owned()),
             };
             parsed.map_err(|problem| format!("{}: {problem}", excerpt(member.name)))?;
@@ -58,7 +58,7 @@ impl TokenGrants {
 }
 
 /// Merges valid grants, given as JSON, into grants that allow whatever one of them allows.
-pub(super) fn union(parts: &[String]) -> String {
+pub(super) fn merge_grants(parts: &[String]) -> String {
     // `None` stands for `true`.
     let mut merged = BTreeMap::<&str, Option<BTreeSet<&str>>>::new();
     for grant in parts.iter().filter_map(|part| json::scan(part.as_bytes()).ok()).flat_map(|part| part.root.members()) {
@@ -79,8 +79,8 @@ pub(super) fn union(parts: &[String]) -> String {
     String::from_utf8_lossy(&object.finish()).into_owned()
 }
 
-fn tenant_grant(value: Value<'_>) -> Result<TenantGrant, String> {
-    let name = |value: Value<'_>| value.string().filter(|name| is_name(name)).map(String::from);
+fn parse_tenant_grant(value: Value<'_>) -> Result<TenantGrant, String> {
+    let name = |value: Value<'_>| value.string().filter(|name| is_valid_name(name)).map(String::from);
     let names = match value.kind {
         Kind::True => return Ok(TenantGrant::All),
         Kind::False => return Ok(TenantGrant::NONE),
@@ -93,6 +93,6 @@ fn tenant_grant(value: Value<'_>) -> Result<TenantGrant, String> {
 }
 
 /// Returns whether the text can name a principal or a tenant.
-pub(crate) fn is_name(text: &str) -> bool {
+pub(crate) fn is_valid_name(text: &str) -> bool {
     (1..=256).contains(&text.len()) && !text.contains(char::is_control)
 }

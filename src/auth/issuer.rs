@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::jwt::VerifiedJwt;
 use super::keys::{self, JwtKey};
-use super::{jwks, mapping};
+use super::{claim_rules, jwks};
 use crate::ops::auth::hash;
-use crate::ops::scoped::{JwtSettings, KeySource, RemoteKeys};
+use crate::ops::auth_settings::{JwtSettings, KeySource, RemoteKeys};
 
 #[derive(Debug, Clone)]
 pub(crate) struct IssuerPolicy {
@@ -19,19 +19,19 @@ pub(crate) struct IssuerPolicy {
 impl IssuerPolicy {
     pub(super) fn new(settings: &Arc<JwtSettings>) -> Result<Self, String> {
         let keys = match &settings.keys {
-            KeySource::Remote(remote) => jwks::validate(remote).map(|()| Vec::new())?,
+            KeySource::Remote(remote) => jwks::validate_proxy_url(remote).map(|()| Vec::new())?,
             KeySource::KeySet(text) => keys::from_jwks_file(text).map_err(|problem| format!("jwks-file: {problem}"))?,
             KeySource::PublicKeys(pem) => keys::from_pem(pem)?,
             KeySource::Secret(secret) => keys::from_secret(secret)?,
         };
-        mapping::validate(&settings.claims)?;
+        claim_rules::validate(&settings.claims)?;
         let digest = hash(format!("{:?}", settings.claims).as_bytes());
         let mapping_id = u64::from_be_bytes(std::array::from_fn(|index| digest[index]));
         Ok(Self { settings: Arc::clone(settings), keys, mapping_id })
     }
 
     /// Returns how the keys are fetched, unless they come from a file.
-    pub(crate) fn remote(&self) -> Option<&Arc<RemoteKeys>> {
+    pub(crate) fn remote_keys(&self) -> Option<&Arc<RemoteKeys>> {
         match &self.settings.keys {
             KeySource::Remote(remote) => Some(remote),
             KeySource::KeySet(_) | KeySource::PublicKeys(_) | KeySource::Secret(_) => None,

@@ -11,8 +11,8 @@ use super::keys::{self, JwtKey};
 use crate::base::excerpt::excerpt;
 use crate::base::text;
 use crate::ops::auth::JWT_BYTES_MAX;
+use crate::ops::auth_settings::{KeyLocation, RemoteKeys, is_https_or_loopback, parse_bearer_token_file};
 use crate::ops::https;
-use crate::ops::scoped::{KeyLocation, RemoteKeys, bearer_token, is_protected};
 use crate::wire::json;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,8 +25,8 @@ struct DiscoveryDocument {
 }
 
 /// Checks the proxy URL, without a request.
-pub(super) fn validate(remote: &RemoteKeys) -> Result<(), String> {
-    remote.proxy.as_deref().map(proxy).transpose().map(drop)
+pub(super) fn validate_proxy_url(remote: &RemoteKeys) -> Result<(), String> {
+    remote.proxy.as_deref().map(parse_proxy).transpose().map(drop)
 }
 
 /// Fetches a key set. Discovery is repeated each time, because a provider may move its keys.
@@ -34,15 +34,15 @@ pub(crate) fn fetch(remote: &RemoteKeys) -> Result<Vec<JwtKey>, String> {
     let url = match &remote.location {
         KeyLocation::Url(url) => url.clone(),
         KeyLocation::Discovery(issuer) => {
-            discover(remote, issuer).map_err(|problem| format!("OpenID discovery failed: {problem}"))?
+            discover_jwks_url(remote, issuer).map_err(|problem| format!("OpenID discovery failed: {problem}"))?
         }
     };
-    Ok(keys::from_jwks(&get(remote, &url)?)?)
+    Ok(keys::from_jwks(&http_get(remote, &url)?)?)
 }
 
 /// Returns the URL of an issuer's key set.
-fn discover(remote: &RemoteKeys, issuer: &str) -> Result<String, String> {
-    let body = get(remote, &format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
+fn discover_jwks_url(remote: &RemoteKeys, issuer: &str) -> Result<String, String> {
+    let body = http_get(remote, &format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
     let mut body = body.strip_prefix(text::UTF8_BOM).unwrap_or(&body).to_vec();
     // The scanner limits the nesting depth, which deserializing does not.
     json::scan(&body).map_err(|_| "the response is not JSON")?;
@@ -53,7 +53,7 @@ fn discover(remote: &RemoteKeys, issuer: &str) -> Result<String, String> {
         return Err(format!("the provider calls itself {named:?}; set issuer to exactly that, or set jwks-url"));
     }
     let url = document.jwks_uri;
-    if url.starts_with("https://") || (is_protected(&url) && !issuer.starts_with("https://")) {
+    if url.starts_with("https://") || (is_https_or_loopback(&url) && !issuer.starts_with("https://")) {
         Ok(url)
     } else {
         Err(format!("jwks_uri must use https://, but is {:?}", excerpt(&url)))
@@ -61,17 +61,19 @@ fn discover(remote: &RemoteKeys, issuer: &str) -> Result<String, String> {
 }
 
 /// Returns the body of a 200 response. Redirects are refused, because they could lead from HTTPS to HTTP.
-fn get(remote: &RemoteKeys, url: &str) -> Result<Vec<u8>, String> {
+fn http_get(remote: &RemoteKeys, url: &str) -> Result<Vec<u8>, String> {
     // Plain HTTP is allowed only on loopback, so it must not go through a proxy.
-    let proxy = remote.proxy.as_deref().filter(|_| url.starts_with("https:")).map(proxy).transpose()?;
+    let proxy = remote.proxy.as_deref().filter(|_| url.starts_with("https:")).map(parse_proxy).transpose()?;
     let mut config =
         Agent::config_builder().proxy(proxy).max_redirects(0).http_status_as_error(false).timeout_global(Some(TIMEOUT));
     if url.starts_with("https:") {
-        config = config.tls_config(remote.roots.as_deref().map_or_else(https::trusting_system, https::trusting));
+        config = config.tls_config(
+            remote.roots.as_deref().map_or_else(https::tls_config_with_system_roots, https::tls_config_with_roots),
+        );
     }
     let mut request = Agent::from(config.build()).get(url);
     if let Some(path) = &remote.bearer_file {
-        request = request.header("authorization", authorization(path)?);
+        request = request.header("authorization", read_authorization_header(path)?);
     }
     let mut response = request.call().map_err(|error| error.to_string())?;
     if response.status() != 200 {
@@ -80,13 +82,13 @@ fn get(remote: &RemoteKeys, url: &str) -> Result<Vec<u8>, String> {
     response.body_mut().with_config().limit(BYTES_MAX).read_to_vec().map_err(|error| error.to_string())
 }
 
-fn proxy(url: &str) -> Result<Proxy, String> {
+fn parse_proxy(url: &str) -> Result<Proxy, String> {
     let is_http = |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
     Ok(Proxy::new(url).ok().filter(is_http).ok_or("proxy must be a URL such as http://proxy.example.com:3128")?)
 }
 
-fn authorization(path: &Path) -> Result<String, String> {
+fn read_authorization_header(path: &Path) -> Result<String, String> {
     let content = File::open(path).and_then(|file| text::read(file, 4 * JWT_BYTES_MAX as u64));
     let content = content.map_err(|error| format!("cannot read bearer-token-file {}: {error}", path.display()))?;
-    Ok(format!("Bearer {}", bearer_token(&content)?))
+    Ok(format!("Bearer {}", parse_bearer_token_file(&content)?))
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::claims::JwtClaims;
 use super::crypto;
-use super::grants::is_name;
+use super::grants::is_valid_name;
 use super::keys::{self, JwtKey};
 use crate::ops::auth::{JWT_BYTES_MAX, TokenHash};
 use crate::ops::metrics::TokenRefusal;
@@ -21,28 +21,28 @@ const NBF_LEEWAY_MS: u64 = 60_000;
 const CANDIDATES_MAX: usize = 100;
 const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 
-const MALFORMED: TokenFault =
-    TokenFault::Invalid(TokenRefusal::Malformed, "the JWT is malformed or its algorithm is not supported");
-const UNKNOWN_KEY: TokenFault =
-    TokenFault::Invalid(TokenRefusal::UnknownKey, "the JWT's key is unknown: no configured key matches its kid header");
-const WRONG_SIGNATURE: TokenFault =
-    TokenFault::Invalid(TokenRefusal::Signature, "the JWT's signature or algorithm does not match the configured key");
+const MALFORMED: TokenError =
+    TokenError::Invalid(TokenRefusal::Malformed, "the JWT is malformed or its algorithm is not supported");
+const UNKNOWN_KEY: TokenError =
+    TokenError::Invalid(TokenRefusal::UnknownKey, "the JWT's key is unknown: no configured key matches its kid header");
+const WRONG_SIGNATURE: TokenError =
+    TokenError::Invalid(TokenRefusal::Signature, "the JWT's signature or algorithm does not match the configured key");
 
 /// Why a token is not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TokenFault {
+pub(crate) enum TokenError {
     Invalid(TokenRefusal, &'static str),
     /// The token cannot be checked now. The client should retry after this many seconds.
     Unavailable(&'static str, u64),
 }
 
-impl TokenFault {
+impl TokenError {
     pub(crate) const fn reason(self) -> &'static str {
         let (Self::Invalid(_, reason) | Self::Unavailable(reason, _)) = self;
         reason
     }
 
-    pub(crate) const fn label(self) -> TokenRefusal {
+    pub(crate) const fn metric_label(self) -> TokenRefusal {
         match self {
             Self::Invalid(label, _) => label,
             Self::Unavailable(..) => TokenRefusal::Unavailable,
@@ -50,15 +50,15 @@ impl TokenFault {
     }
 
     /// Returns whether a newer key set could make the token valid.
-    pub(super) const fn is_about_keys(self) -> bool {
-        matches!(self.label(), TokenRefusal::UnknownKey | TokenRefusal::Signature)
+    pub(super) const fn may_need_newer_keys(self) -> bool {
+        matches!(self.metric_label(), TokenRefusal::UnknownKey | TokenRefusal::Signature)
     }
 }
 
-impl From<TokenLapse> for TokenFault {
+impl From<TokenLapse> for TokenError {
     fn from(lapse: TokenLapse) -> Self {
         let label = if lapse == TokenLapse::Expired { TokenRefusal::Expired } else { TokenRefusal::Revoked };
-        Self::Invalid(label, lapse.word())
+        Self::Invalid(label, lapse.as_str())
     }
 }
 
@@ -101,40 +101,40 @@ pub(crate) fn is_jwt(token: &[u8]) -> bool {
 }
 
 /// Decodes the header (0) or the claims (1) without verifying them.
-pub(crate) fn part(token: &[u8], index: usize) -> Option<Vec<u8>> {
+pub(crate) fn decode_part(token: &[u8], index: usize) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(token.split(|byte| *byte == b'.').nth(index)?).ok()
 }
 
 impl<'a> UnverifiedJwt<'a> {
-    pub(super) fn decode(token: &'a [u8]) -> Result<Self, TokenFault> {
+    pub(super) fn decode(token: &'a [u8]) -> Result<Self, TokenError> {
         let (message, signature) =
             str::from_utf8(token).ok().and_then(|text| text.rsplit_once('.')).ok_or(MALFORMED)?;
-        let (mut header, payload) = part(token, 0).zip(part(token, 1)).ok_or(MALFORMED)?;
+        let (mut header, payload) = decode_part(token, 0).zip(decode_part(token, 1)).ok_or(MALFORMED)?;
         // The scanner limits the nesting depth, which deserializing does not.
         json::scan(&header).ok().filter(|header| header.root.kind == Kind::Object).ok_or(MALFORMED)?;
         let header: JwtHeader = simd_json::from_slice(&mut header).map_err(|_| MALFORMED)?;
-        let algorithm = keys::algorithm_named(&header.alg).filter(|_| header.crit.is_none()).ok_or(MALFORMED)?;
+        let algorithm = keys::parse_algorithm(&header.alg).filter(|_| header.crit.is_none()).ok_or(MALFORMED)?;
         let (key_id, media_type) = (header.kid.filter(|id| !id.is_empty()), header.typ.unwrap_or_default());
         Ok(Self { message, signature, algorithm, key_id, media_type, payload })
     }
 
-    pub(super) fn claims(&self) -> Result<JwtClaims<'_>, TokenFault> {
+    pub(super) fn claims(&self) -> Result<JwtClaims<'_>, TokenError> {
         JwtClaims::parse(&self.payload).ok_or(MALFORMED)
     }
 
     /// Returns a claim that holds a time, in milliseconds since 1970.
-    pub(super) fn time_ms(&self, name: &str) -> Result<Option<u64>, TokenFault> {
-        let Some(claim) = self.claims()?.present(name).map_err(|_| MALFORMED)? else { return Ok(None) };
+    pub(super) fn time_claim_ms(&self, name: &str) -> Result<Option<u64>, TokenError> {
+        let Some(claim) = self.claims()?.find_non_null(name).map_err(|_| MALFORMED)? else { return Ok(None) };
         let seconds = claim.text.parse::<f64>().ok().filter(|seconds| *seconds >= 0.0).ok_or(MALFORMED)?;
         Ok(Some((seconds * 1000.0) as u64))
     }
 
     /// Checks the signature, and the claims whose meaning no setting affects.
-    pub(super) fn verify(&self, keys: &[JwtKey], now_ms: u64) -> Result<VerifiedJwt, TokenFault> {
-        let invalid = |label, reason| Err(TokenFault::Invalid(label, reason));
-        let key = self.signer(keys)?.fingerprint;
+    pub(super) fn verify(&self, keys: &[JwtKey], now_ms: u64) -> Result<VerifiedJwt, TokenError> {
+        let invalid = |label, reason| Err(TokenError::Invalid(label, reason));
+        let key = self.find_signing_key(keys)?.fingerprint;
         let claims = self.claims()?;
-        let present = |name| claims.present(name).map_err(|_| MALFORMED);
+        let present = |name| claims.find_non_null(name).map_err(|_| MALFORMED);
         let text = |name| present(name)?.map(|claim| claim.string().map(String::from).ok_or(MALFORMED)).transpose();
         if self.media_type.to_ascii_lowercase().ends_with("logout+jwt")
             || present("events")?.is_some_and(|events| events.member(LOGOUT_EVENT).is_some())
@@ -145,14 +145,14 @@ impl<'a> UnverifiedJwt<'a> {
             let reason = "the JWT is bound to a key (cnf), which the relay cannot check; send a bearer token";
             return invalid(TokenRefusal::Kind, reason);
         }
-        let Some(expires_ms) = self.time_ms("exp")? else {
+        let Some(expires_ms) = self.time_claim_ms("exp")? else {
             return invalid(TokenRefusal::Malformed, "the JWT must have an exp claim");
         };
-        if self.time_ms("nbf")?.is_some_and(|start_ms| start_ms > now_ms + NBF_LEEWAY_MS) {
+        if self.time_claim_ms("nbf")?.is_some_and(|start_ms| start_ms > now_ms + NBF_LEEWAY_MS) {
             return invalid(TokenRefusal::NotYetValid, "the JWT is not valid yet: its nbf claim is in the future");
         }
         let subject = text("sub")?;
-        if subject.as_deref().is_some_and(|subject| !is_name(subject)) {
+        if subject.as_deref().is_some_and(|subject| !is_valid_name(subject)) {
             let reason = "the JWT's sub claim must be 1 to 256 bytes long, without control characters";
             return invalid(TokenRefusal::Malformed, reason);
         }
@@ -160,8 +160,8 @@ impl<'a> UnverifiedJwt<'a> {
     }
 
     /// Returns the key that made the signature.
-    fn signer<'k>(&self, keys: &'k [JwtKey]) -> Result<&'k JwtKey, TokenFault> {
-        crypto::install();
+    fn find_signing_key<'k>(&self, keys: &'k [JwtKey]) -> Result<&'k JwtKey, TokenError> {
+        crypto::install_provider();
         let named = || keys.iter().filter(|key| key.id.is_none() || self.key_id.is_none() || key.id == self.key_id);
         let has_signed = |key: &&JwtKey| {
             jsonwebtoken::crypto::verify(self.signature, self.message.as_bytes(), &key.key, self.algorithm)
@@ -174,6 +174,6 @@ impl<'a> UnverifiedJwt<'a> {
 
 /// Signs claims with HS256.
 pub(crate) fn sign(claims: &impl Serialize, secret: &str) -> Result<String, jsonwebtoken::errors::Error> {
-    crypto::install();
+    crypto::install_provider();
     jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, &EncodingKey::from_secret(secret.as_bytes())?)
 }

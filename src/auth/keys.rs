@@ -42,14 +42,14 @@ impl JwtKey {
         self.algorithm.map_or_else(|| AlgorithmFamily::Rsa.algorithms().contains(&algorithm), |own| own == algorithm)
     }
 
-    fn rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
+    fn from_rsa_components(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
         let (modulus, exponent) = (without_leading_zeros(modulus), without_leading_zeros(exponent));
         let (key, fingerprint) = (DecodingKey::from_rsa_raw_components(modulus, exponent), hash(modulus));
         (modulus.len() >= RSA_BYTES_MIN).then_some(Self { id: None, algorithm: None, key, fingerprint })
     }
 
     /// Creates an ECDSA or EdDSA key from its public point.
-    fn curve(algorithm: Algorithm, point: &[u8]) -> Option<Self> {
+    fn from_curve_point(algorithm: Algorithm, point: &[u8]) -> Option<Self> {
         let key = match (algorithm, point.len()) {
             (Algorithm::ES256, 65) | (Algorithm::ES384, 97) => DecodingKey::from_ec_der(point),
             (Algorithm::EdDSA, 32) => DecodingKey::from_ed_der(point),
@@ -60,7 +60,7 @@ impl JwtKey {
 }
 
 /// Parses an `alg`. `Ed25519` is the name that RFC 9864 gives to EdDSA on that curve.
-pub(super) fn algorithm_named(name: &str) -> Option<Algorithm> {
+pub(super) fn parse_algorithm(name: &str) -> Option<Algorithm> {
     if name == "Ed25519" { Some(Algorithm::EdDSA) } else { name.parse().ok() }
 }
 
@@ -83,14 +83,14 @@ pub(super) fn from_pem(text: &str) -> Result<Vec<JwtKey>, &'static str> {
     let keys: Option<Vec<_>> = if of_kind(SectionKind::PublicKey).next().is_some() {
         of_kind(SectionKind::PublicKey).map(from_spki).collect()
     } else {
-        signing_certificates(of_kind(SectionKind::Certificate))
+        signing_keys_from_certificates(of_kind(SectionKind::Certificate))
     };
     let as_rs256 = |key: JwtKey| JwtKey { algorithm: key.algorithm.or(Some(Algorithm::RS256)), ..key };
     Ok(keys.filter(|keys| !keys.is_empty()).ok_or(RULE)?.into_iter().map(as_rs256).collect())
 }
 
 /// Returns the keys of certificates. In a chain, the CAs that issued another certificate do not sign tokens.
-fn signing_certificates<'a>(blocks: impl Iterator<Item = &'a [u8]>) -> Option<Vec<JwtKey>> {
+fn signing_keys_from_certificates<'a>(blocks: impl Iterator<Item = &'a [u8]>) -> Option<Vec<JwtKey>> {
     let all: Vec<_> =
         blocks.map(|der| Some(Certificate::from_der(der).ok()?.tbs_certificate)).collect::<Option<_>>()?;
     all.iter()
@@ -101,22 +101,22 @@ fn signing_certificates<'a>(blocks: impl Iterator<Item = &'a [u8]>) -> Option<Ve
 
 /// Reads `SEQUENCE { SEQUENCE algorithm, BIT STRING key }`.
 fn from_spki(der: &[u8]) -> Option<JwtKey> {
-    let (kind, rest) = der_element(der_element(der)?.0)?;
-    let bits = der_element(rest)?.0.strip_prefix(&[0])?;
+    let (kind, rest) = split_der_element(split_der_element(der)?.0)?;
+    let bits = split_der_element(rest)?.0.strip_prefix(&[0])?;
     if kind == &*alg_id::RSA_ENCRYPTION {
-        let (modulus, rest) = der_element(der_element(bits)?.0)?;
-        return JwtKey::rsa(modulus, der_element(rest)?.0);
+        let (modulus, rest) = split_der_element(split_der_element(bits)?.0)?;
+        return JwtKey::from_rsa_components(modulus, split_der_element(rest)?.0);
     }
     let curves = [
         (alg_id::ECDSA_P256, Algorithm::ES256),
         (alg_id::ECDSA_P384, Algorithm::ES384),
         (alg_id::ED25519, Algorithm::EdDSA),
     ];
-    JwtKey::curve(curves.into_iter().find(|(id, _)| kind == &**id)?.1, bits)
+    JwtKey::from_curve_point(curves.into_iter().find(|(id, _)| kind == &**id)?.1, bits)
 }
 
 /// Splits DER into the content of its first element and the rest.
-fn der_element(der: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_der_element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     match der {
         [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => rest.split_at_checked(usize::from(*length)),
         [_, 0x82, high, low, rest @ ..] => rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low]))),
@@ -175,24 +175,27 @@ fn from_jwk(entry: Value<'_>) -> Option<JwtKey> {
     let JwksEntry { kid, alg, r#use, key_ops, kty, crv, n, e, x, y } =
         simd_json::from_slice(&mut Vec::from(entry.text)).ok()?;
     let given = |member: Option<String>| member.filter(|text| !text.is_empty());
-    let [n, e, x, y] = [n, e, x, y].map(|member| base64_bytes(&given(member)?));
+    let [n, e, x, y] = [n, e, x, y].map(|member| decode_base64(&given(member)?));
     let ecdsa = |algorithm, width| {
-        JwtKey::curve(algorithm, &[vec![4], padded(x.as_ref()?, width)?, padded(y.as_ref()?, width)?].concat())
+        JwtKey::from_curve_point(
+            algorithm,
+            &[vec![4], pad_to_width(x.as_ref()?, width)?, pad_to_width(y.as_ref()?, width)?].concat(),
+        )
     };
     let key = match (&*kty, crv.as_deref()) {
         ("RSA" | "EC" | "OKP", _) if n.is_none() && x.is_none() => {
             let chain = entry.member("x5c")?;
-            let certificate = base64_bytes(&chain.elements().next().unwrap_or(chain).string()?)?;
-            signing_certificates([&certificate[..]].into_iter())?.pop()
+            let certificate = decode_base64(&chain.elements().next().unwrap_or(chain).string()?)?;
+            signing_keys_from_certificates([&certificate[..]].into_iter())?.pop()
         }
-        ("RSA", _) => JwtKey::rsa(&n?, &e?),
+        ("RSA", _) => JwtKey::from_rsa_components(&n?, &e?),
         ("EC", Some("P-256")) => ecdsa(Algorithm::ES256, 32),
         ("EC", Some("P-384")) => ecdsa(Algorithm::ES384, 48),
-        ("OKP", Some("Ed25519")) => JwtKey::curve(Algorithm::EdDSA, x.as_ref()?),
+        ("OKP", Some("Ed25519")) => JwtKey::from_curve_point(Algorithm::EdDSA, x.as_ref()?),
         _ => None,
     }?;
     let algorithm = match given(alg) {
-        Some(name) => Some(algorithm_named(&name).filter(|algorithm| key.allows(*algorithm))?),
+        Some(name) => Some(parse_algorithm(&name).filter(|algorithm| key.allows(*algorithm))?),
         None => key.algorithm,
     };
     let id = match kid {
@@ -206,7 +209,7 @@ fn from_jwk(entry: Value<'_>) -> Option<JwtKey> {
 }
 
 /// Decodes Base64 in either alphabet, with or without padding and line breaks.
-fn base64_bytes(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text.replace(['=', '\r', '\n'], "").replace('+', "-").replace('/', "_")).ok()
 }
 
@@ -215,7 +218,7 @@ fn without_leading_zeros(number: &[u8]) -> &[u8] {
 }
 
 /// Returns a big-endian number in exactly `width` bytes. Big-integer libraries drop leading zeros or add a sign byte.
-fn padded(number: &[u8], width: usize) -> Option<Vec<u8>> {
+fn pad_to_width(number: &[u8], width: usize) -> Option<Vec<u8>> {
     let digits = without_leading_zeros(number);
     Some([&vec![0; width.checked_sub(digits.len())?][..], digits].concat())
 }

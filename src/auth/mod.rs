@@ -6,6 +6,7 @@
 //!
 //! This module decides who a client is. The gateway and the protocols enforce the client's permissions.
 
+pub(crate) mod claim_rules;
 mod claims;
 mod crypto;
 #[cfg(fuzzing)]
@@ -14,10 +15,9 @@ pub(crate) mod grants;
 mod issuer;
 pub(crate) mod jwks;
 pub(crate) mod jwt;
+mod key_refresh;
 mod keys;
-pub(crate) mod mapping;
 pub(crate) mod policy;
-mod refresh;
 mod template;
 pub(crate) mod usage;
 pub(crate) mod verifier;
@@ -26,17 +26,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::base::mutex::lock;
+use crate::ops::health::RelayHealth;
 use crate::ops::metrics::{CoreMetrics, FeatureMetrics};
-use crate::ops::vitals::Vitals;
-use jwt::TokenFault;
+use jwt::TokenError;
 use policy::{AccessPolicy, ScopedToken};
 use usage::ClientUsage;
 
 /// Maximum tokens queued for each background thread. Further ones get [`QUEUE_FULL`].
 const QUEUE_MAX: usize = 2048;
-const QUEUE_FULL: TokenFault = TokenFault::Unavailable("too many JWTs await verification; retry later", 1);
+const QUEUE_FULL: TokenError = TokenError::Unavailable("too many JWTs await verification; retry later", 1);
 
-pub(crate) type Verification = Result<Arc<ScopedToken>, TokenFault>;
+pub(crate) type Verification = Result<Arc<ScopedToken>, TokenError>;
 
 /// A token to verify, and the function that receives the result.
 pub(crate) struct VerifyJob {
@@ -46,8 +46,8 @@ pub(crate) struct VerifyJob {
 
 /// Where the state of the JWT keys is reported.
 #[derive(Debug)]
-pub(crate) struct KeyReport {
-    pub(crate) vitals: Arc<Vitals>,
+pub(crate) struct KeyStatusSink {
+    pub(crate) vitals: Arc<RelayHealth>,
     pub(crate) metrics: Arc<CoreMetrics>,
     pub(crate) feature_metrics: Arc<FeatureMetrics>,
 }
@@ -60,7 +60,7 @@ pub(crate) struct Authority {
     version: AtomicU64,
     pub(crate) usage: Arc<ClientUsage>,
     /// Locked because a metric can only have one writer at a time.
-    report: Mutex<Option<KeyReport>>,
+    report: Mutex<Option<KeyStatusSink>>,
 }
 
 impl Authority {
@@ -68,17 +68,17 @@ impl Authority {
         Self { policy: Mutex::new(Arc::new(policy)), version: AtomicU64::new(0), usage, report: Mutex::default() }
     }
 
-    pub(crate) fn report_to(&self, report: KeyReport) {
+    pub(crate) fn set_key_status_sink(&self, report: KeyStatusSink) {
         *lock(&self.report) = Some(report);
     }
 
-    fn report(&self, write: impl FnOnce(&KeyReport)) {
+    fn report_key_status(&self, write: impl FnOnce(&KeyStatusSink)) {
         if let Some(report) = &*lock(&self.report) {
             write(report);
         }
     }
 
-    pub(crate) fn version(&self) -> u64 {
+    pub(crate) fn policy_version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
@@ -87,13 +87,13 @@ impl Authority {
     }
 
     /// Replaces the policy if `change` returns a new one.
-    pub(crate) fn update(&self, change: impl FnOnce(&AccessPolicy) -> Option<AccessPolicy>) {
+    pub(crate) fn update_policy(&self, change: impl FnOnce(&AccessPolicy) -> Option<AccessPolicy>) {
         let mut policy = lock(&self.policy);
         if let Some(new) = change(&policy) {
             *policy = Arc::new(new);
             self.version.fetch_add(1, Ordering::Release);
             let keyless = policy.issuers().iter().filter(|issuer| issuer.keys.is_empty()).count();
-            self.report(|report| {
+            self.report_key_status(|report| {
                 report.feature_metrics.jwt_issuers_without_keys.set(keyless as u64);
                 // One provider's outage must not make the relay unavailable to the users of the other providers.
                 report.vitals.set_lacks_keys(keyless > 0 && keyless == policy.issuers().len());

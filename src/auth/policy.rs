@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use jsonwebtoken::AlgorithmFamily;
 
+use super::claim_rules::{self, Trace};
 use super::claims::JwtClaims;
-use super::grants::{TokenGrants, is_name};
+use super::grants::{TokenGrants, is_valid_name};
 use super::issuer::IssuerPolicy;
-use super::jwt::{TokenFault, UnverifiedJwt, VerifiedJwt};
+use super::jwt::{TokenError, UnverifiedJwt, VerifiedJwt};
 use super::keys::JwtKey;
-use super::mapping::{self, Trace};
 use super::usage::ClientUsage;
 use crate::ops::auth::{TokenHash, hash};
+use crate::ops::auth_settings::{AuthSettings, JwtSettings, KeyLocation, RemoteKeys};
 use crate::ops::metrics::TokenRefusal;
-use crate::ops::scoped::{AuthSettings, JwtSettings, KeyLocation, RemoteKeys};
 use crate::protocol::principal::{AccountGrant, Principal, TokenLapse};
 
-const UNKNOWN_ISSUER: TokenFault =
-    TokenFault::Invalid(TokenRefusal::Issuer, "the JWT's issuer (iss) is missing or is not a configured issuer");
+const UNKNOWN_ISSUER: TokenError =
+    TokenError::Invalid(TokenRefusal::Issuer, "the JWT's issuer (iss) is missing or is not a configured issuer");
 
 /// The `[auth]` settings with their grants and keys parsed. The default accepts no token.
 #[derive(Debug, Clone, Default)]
@@ -29,7 +29,7 @@ pub(crate) struct AccessPolicy {
     issuers: Vec<IssuerPolicy>,
 }
 
-/// An authentic token. [`AccessPolicy::check`] decides whether it is still valid.
+/// An authentic token. [`AccessPolicy::check_still_valid`] decides whether it is still valid.
 #[derive(Debug)]
 pub(crate) struct ScopedToken {
     pub(crate) principal: Arc<Principal>,
@@ -75,12 +75,12 @@ impl AccessPolicy {
         let mut named = HashMap::new();
         for token in &settings.tokens {
             let error = |problem: &str| format!("auth.token {:?}: {problem}", token.name);
-            if !is_name(&token.name) {
+            if !is_valid_name(&token.name) {
                 return Err(error("name must be 1 to 256 bytes long, without control characters"));
             }
             let grants = TokenGrants::parse(&token.grants).map_err(|problem| error(&problem))?;
             let name = format!("token:{}", token.name);
-            let principal = Arc::new(grants.principal(usage.principals.usage_of(&name)));
+            let principal = Arc::new(grants.principal(usage.principals.usage_for_principal(&name)));
             let scoped = ScopedToken { principal, expires_ms: u64::MAX, grants, proof: TokenProof::Named(token.hash) };
             if named.insert(token.hash, Arc::new(scoped)).is_some() {
                 return Err(error(
@@ -98,7 +98,7 @@ impl AccessPolicy {
         self.named.is_empty() && self.issuers.is_empty()
     }
 
-    pub(crate) fn named(&self, hash: &TokenHash) -> Option<&Arc<ScopedToken>> {
+    pub(crate) fn find_named_token(&self, hash: &TokenHash) -> Option<&Arc<ScopedToken>> {
         self.named.get(hash)
     }
 
@@ -107,15 +107,15 @@ impl AccessPolicy {
     }
 
     /// Returns the keys that were last fetched from a location.
-    pub(super) fn keys_at(&self, location: &KeyLocation) -> Option<&[JwtKey]> {
-        let is_there = |issuer: &&IssuerPolicy| issuer.remote().is_some_and(|remote| remote.location == *location);
+    pub(super) fn fetched_keys(&self, location: &KeyLocation) -> Option<&[JwtKey]> {
+        let is_there = |issuer: &&IssuerPolicy| issuer.remote_keys().is_some_and(|remote| remote.location == *location);
         self.issuers.iter().find(is_there).map(|issuer| &issuer.keys[..])
     }
 
     /// Returns this policy with `keys` for the issuers that fetch from `remote`, or `None` if nothing changes.
     pub(crate) fn with_keys(&self, remote: &RemoteKeys, keys: &[JwtKey]) -> Option<Self> {
         let is_outdated =
-            |issuer: &IssuerPolicy| issuer.remote().is_some_and(|own| **own == *remote) && issuer.keys != keys;
+            |issuer: &IssuerPolicy| issuer.remote_keys().is_some_and(|own| **own == *remote) && issuer.keys != keys;
         let mut policy = self.issuers.iter().any(is_outdated).then(|| self.clone())?;
         for issuer in policy.issuers.iter_mut().filter(|issuer| is_outdated(issuer)) {
             issuer.keys = keys.to_vec();
@@ -124,9 +124,9 @@ impl AccessPolicy {
     }
 
     /// Keeps the keys that the previous policy fetched from the same locations.
-    pub(super) fn succeeding(mut self, previous: &Self) -> Self {
+    pub(super) fn inherit_fetched_keys(mut self, previous: &Self) -> Self {
         for issuer in &mut self.issuers {
-            if let Some(keys) = issuer.remote().and_then(|remote| previous.keys_at(&remote.location)) {
+            if let Some(keys) = issuer.remote_keys().and_then(|remote| previous.fetched_keys(&remote.location)) {
                 issuer.keys = keys.to_vec();
             }
         }
@@ -134,16 +134,16 @@ impl AccessPolicy {
     }
 
     /// Returns how to fetch the keys of the issuer that a token names.
-    pub(crate) fn remote_of(&self, token: &[u8]) -> Option<&Arc<RemoteKeys>> {
-        self.issuer_of(UnverifiedJwt::decode(token).ok()?.claims().ok()?)?.0.remote()
+    pub(crate) fn remote_keys_for_token(&self, token: &[u8]) -> Option<&Arc<RemoteKeys>> {
+        self.find_issuer(UnverifiedJwt::decode(token).ok()?.claims().ok()?)?.0.remote_keys()
     }
 
     /// Returns where to look for a token's key, unless no fetched key could make the token valid.
     pub(super) fn key_lookup(&self, token: &[u8], now_ms: u64) -> Option<(&Arc<RemoteKeys>, KeyLookup)> {
         let jwt = UnverifiedJwt::decode(token).ok()?;
-        let (expires_ms, issued_ms) = (jwt.time_ms("exp").ok()??, jwt.time_ms("iat").ok().flatten());
+        let (expires_ms, issued_ms) = (jwt.time_claim_ms("exp").ok()??, jwt.time_claim_ms("iat").ok().flatten());
         let is_possible = expires_ms > now_ms && !AlgorithmFamily::Hmac.algorithms().contains(&jwt.algorithm);
-        Some((self.remote_of(token).filter(|_| is_possible)?, KeyLookup { key_id: jwt.key_id, issued_ms }))
+        Some((self.remote_keys_for_token(token).filter(|_| is_possible)?, KeyLookup { key_id: jwt.key_id, issued_ms }))
     }
 
     /// Verifies a JWT and computes its grants. This is too slow for an event loop.
@@ -153,44 +153,47 @@ impl AccessPolicy {
         usage: &ClientUsage,
         now_ms: u64,
         trace: &mut Trace<'_>,
-    ) -> Result<Arc<ScopedToken>, TokenFault> {
+    ) -> Result<Arc<ScopedToken>, TokenError> {
         let unverified = UnverifiedJwt::decode(token)?;
         let claims = unverified.claims()?;
-        let (issuer, iss) = self.issuer_of(claims).ok_or(UNKNOWN_ISSUER)?;
+        let (issuer, iss) = self.find_issuer(claims).ok_or(UNKNOWN_ISSUER)?;
         let jwt = unverified.verify(&issuer.keys, now_ms)?;
-        let (grants, expires_ms) = (mapping::evaluate(&issuer.settings.claims, claims, trace)?, jwt.expires_ms);
+        let (grants, expires_ms) = (claim_rules::evaluate(&issuer.settings.claims, claims, trace)?, jwt.expires_ms);
         let account = self.account_name(issuer, &jwt).map(|name| {
             trace(format_args!("device account: {name}"));
             let signed = hash(unverified.message.as_bytes());
-            let (issued_ms, jwt_id) = (unverified.time_ms("iat").ok().flatten(), jwt.id.clone());
+            let (issued_ms, jwt_id) = (unverified.time_claim_ms("iat").ok().flatten(), jwt.id.clone());
             AccountGrant { name, token_id: std::array::from_fn(|index| signed[index]), expires_ms, issued_ms, jwt_id }
         });
         let subject = jwt.subject.as_deref().unwrap_or_default();
         let name = format!("{}{subject}", issuer.settings.principal_prefix);
-        let principal = Arc::new(Principal { account, ..grants.principal(usage.principals.usage_of(&name)) });
+        let principal =
+            Arc::new(Principal { account, ..grants.principal(usage.principals.usage_for_principal(&name)) });
         let proof = JwtProof { jwt, issuer: iss.to_owned(), mapping_id: AtomicU64::new(issuer.mapping_id) };
         Ok(Arc::new(ScopedToken { principal, expires_ms, grants, proof: TokenProof::Jwt(Box::new(proof)) }))
     }
 
     /// Checks that a token, which an earlier policy may have accepted, is valid with all its grants at `now_ms`.
-    pub(crate) fn check(&self, token: &ScopedToken, now_ms: u64) -> Result<(), TokenLapse> {
+    pub(crate) fn check_still_valid(&self, token: &ScopedToken, now_ms: u64) -> Result<(), TokenLapse> {
         if token.expires_ms <= now_ms {
             return Err(TokenLapse::Expired);
         }
         let is_covered = match &token.proof {
-            TokenProof::Named(hash) => self.named(hash).ok_or(TokenLapse::Revoked)?.grants.covers(&token.grants),
-            TokenProof::Jwt(proof) => self.covers_jwt(token, proof).ok_or(TokenLapse::Revoked)?,
+            TokenProof::Named(hash) => {
+                self.find_named_token(hash).ok_or(TokenLapse::Revoked)?.grants.covers(&token.grants)
+            }
+            TokenProof::Jwt(proof) => self.covers_jwt_grants(token, proof).ok_or(TokenLapse::Revoked)?,
         };
         if is_covered { Ok(()) } else { Err(TokenLapse::Narrowed) }
     }
 
     /// Returns whether a JWT still has its grants and its account, or `None` if it is no longer accepted.
-    fn covers_jwt(&self, token: &ScopedToken, proof: &JwtProof) -> Option<bool> {
-        let is_named = |issuer: &&IssuerPolicy| issuer.settings.names().any(|name| name == proof.issuer);
+    fn covers_jwt_grants(&self, token: &ScopedToken, proof: &JwtProof) -> Option<bool> {
+        let is_named = |issuer: &&IssuerPolicy| issuer.settings.issuer_names().any(|name| name == proof.issuer);
         let issuer = self.issuers.iter().find(is_named).filter(|issuer| issuer.trusts(&proof.jwt))?;
         if proof.mapping_id.load(Ordering::Relaxed) != issuer.mapping_id {
             let claims = JwtClaims::parse(&proof.jwt.payload)?;
-            if !mapping::evaluate(&issuer.settings.claims, claims, &mut |_| {}).ok()?.covers(&token.grants) {
+            if !claim_rules::evaluate(&issuer.settings.claims, claims, &mut |_| {}).ok()?.covers(&token.grants) {
                 return Some(false);
             }
             proof.mapping_id.store(issuer.mapping_id, Ordering::Relaxed);
@@ -200,28 +203,32 @@ impl AccessPolicy {
     }
 
     /// Returns the issuer that the claims name, and the name that they use for it.
-    fn issuer_of(&self, claims: JwtClaims<'_>) -> Option<(&IssuerPolicy, &str)> {
-        let mut named = claims.scalars("iss");
-        if matches!(claims.present("iss"), Ok(None)) {
+    fn find_issuer(&self, claims: JwtClaims<'_>) -> Option<(&IssuerPolicy, &str)> {
+        let mut named = claims.scalar_values("iss");
+        if matches!(claims.find_non_null("iss"), Ok(None)) {
             // A SPIFFE token needs no `iss`. Its issuer is the trust domain in its subject.
             named.extend(
-                claims.scalars("sub").first().and_then(|id| trust_domain(id)).map(|domain| domain.to_owned().into()),
+                claims
+                    .scalar_values("sub")
+                    .first()
+                    .and_then(|id| trust_domain(id))
+                    .map(|domain| domain.to_owned().into()),
             );
         }
         self.issuers.iter().find_map(|issuer| {
-            Some((issuer, issuer.settings.names().find(|name| named.iter().any(|own| own == name))?))
+            Some((issuer, issuer.settings.issuer_names().find(|name| named.iter().any(|own| own == name))?))
         })
     }
 
     /// Returns the device account that a JWT signs in to. No `sub` can reach another issuer's accounts.
     fn account_name(&self, issuer: &IssuerPolicy, jwt: &VerifiedJwt) -> Option<String> {
         let name = format!("{}{}", issuer.settings.account_prefix.as_ref()?, jwt.subject.as_ref()?);
-        let is_own = self.account_owner(&name).is_some_and(|(owner, _)| owner.issuer == issuer.settings.issuer);
-        (is_own && is_name(&name)).then_some(name)
+        let is_own = self.find_account_issuer(&name).is_some_and(|(owner, _)| owner.issuer == issuer.settings.issuer);
+        (is_own && is_valid_name(&name)).then_some(name)
     }
 
     /// Returns the issuer with the longest prefix of an account's name, and the `sub` that follows that prefix.
-    fn account_owner<'a>(&self, account: &'a str) -> Option<(&JwtSettings, &'a str)> {
+    fn find_account_issuer<'a>(&self, account: &'a str) -> Option<(&JwtSettings, &'a str)> {
         self.issuers
             .iter()
             .filter_map(|issuer| {
@@ -232,7 +239,7 @@ impl AccessPolicy {
 
     /// Returns whether an earlier sign-in to an account, with a JWT that had this `jti`, has not been revoked since.
     pub(crate) fn allows_account(&self, account: &str, jwt_id: Option<&str>) -> bool {
-        self.account_owner(account).is_some_and(|(owner, subject)| {
+        self.find_account_issuer(account).is_some_and(|(owner, subject)| {
             !owner.revoked_subjects.contains(subject) && jwt_id.is_none_or(|id| !owner.revoked_ids.contains(id))
         })
     }

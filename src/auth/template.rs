@@ -6,8 +6,8 @@
 
 use std::borrow::Cow;
 
-use super::claims::items;
-use crate::ops::scoped::placeholders;
+use super::claims::elements_or_self;
+use crate::ops::auth_settings::placeholders;
 use crate::wire::json::{self, Kind, ObjectWriter, Value};
 
 /// The most alternatives that one string can give. A token that exceeds it is refused.
@@ -24,14 +24,15 @@ type Expansion = Result<Option<Vec<u8>>, String>;
 pub(super) fn expand(grants: &str, claims: &ClaimValues<'_>) -> Result<String, String> {
     let root = json::scan(grants.as_bytes()).map_err(|fault| fault.to_string())?.root;
     let expanded = map_members(root, |name, grant| {
-        let entry = |entry| match name {
-            "read" => {
-                map_members(entry, |key, value| if key == "filter" { filter(value, claims) } else { copy(value) })
-            }
-            _ => filter(entry, claims),
-        };
+        let entry =
+            |entry| match name {
+                "read" => map_members(entry, |key, value| {
+                    if key == "filter" { expand_filter(value, claims) } else { copy_verbatim(value) }
+                }),
+                _ => expand_filter(entry, claims),
+            };
         Ok(Some(match (name, grant.kind) {
-            ("tenant", Kind::String | Kind::Array) => json::array(tenants(grant, claims)?),
+            ("tenant", Kind::String | Kind::Array) => json::array(expand_tenants(grant, claims)?),
             (_, Kind::Array) => {
                 json::array(grant.elements().map(entry).collect::<Result<Vec<_>, _>>()?.into_iter().flatten())
             }
@@ -41,13 +42,13 @@ pub(super) fn expand(grants: &str, claims: &ClaimValues<'_>) -> Result<String, S
     Ok(String::from_utf8_lossy(&expanded.unwrap_or_default()).into_owned())
 }
 
-fn copy(value: Value<'_>) -> Expansion {
+fn copy_verbatim(value: Value<'_>) -> Expansion {
     Ok(Some(value.text.into()))
 }
 
 fn map_members<'v>(object: Value<'v>, map: impl Fn(&str, Value<'v>) -> Expansion) -> Expansion {
     if object.kind != Kind::Object {
-        return copy(object);
+        return copy_verbatim(object);
     }
     let mut mapped = ObjectWriter::default();
     for member in object.members() {
@@ -58,17 +59,17 @@ fn map_members<'v>(object: Value<'v>, map: impl Fn(&str, Value<'v>) -> Expansion
     Ok(Some(mapped.finish()))
 }
 
-fn filter(filter: Value<'_>, claims: &ClaimValues<'_>) -> Expansion {
+fn expand_filter(filter: Value<'_>, claims: &ClaimValues<'_>) -> Expansion {
     map_members(filter, |attribute, rule| {
-        if items(rule).all(|item| FilterTemplate::of(item).is_none()) {
-            return copy(rule);
+        if elements_or_self(rule).all(|item| FilterTemplate::parse(item).is_none()) {
+            return copy_verbatim(rule);
         }
         if matches!(attribute, "epoch" | "severity" | "capture") {
             return Err(format!("a claim cannot be inserted into {attribute}"));
         }
         let mut any = Vec::new();
-        for item in items(rule) {
-            match FilterTemplate::of(item) {
+        for item in elements_or_self(rule) {
+            match FilterTemplate::parse(item) {
                 Some(template) => any.extend(template.expand(claims)?),
                 None => any.push(item.text.into()),
             }
@@ -85,7 +86,7 @@ struct FilterTemplate<'a> {
 }
 
 impl<'a> FilterTemplate<'a> {
-    fn of(value: Value<'a>) -> Option<Self> {
+    fn parse(value: Value<'a>) -> Option<Self> {
         if let Some(text) = value.string() {
             return text.contains(['{', '}']).then_some(Self { form: None, text });
         }
@@ -110,16 +111,16 @@ impl<'a> FilterTemplate<'a> {
             literal.string(form, text);
             literal.finish()
         };
-        Ok(fill(text, claims)?.iter().map(literal).collect())
+        Ok(fill_placeholders(text, claims)?.iter().map(literal).collect())
     }
 }
 
 /// Expands a tenant's name, or each name in an array, into JSON values.
-fn tenants(list: Value<'_>, claims: &ClaimValues<'_>) -> Result<Vec<Vec<u8>>, String> {
+fn expand_tenants(list: Value<'_>, claims: &ClaimValues<'_>) -> Result<Vec<Vec<u8>>, String> {
     let mut any = Vec::new();
-    for item in items(list) {
+    for item in elements_or_self(list) {
         match item.string().filter(|text| text.contains(['{', '}'])) {
-            Some(template) => any.extend(fill(&template, claims)?.iter().map(|name| json::quoted(name))),
+            Some(template) => any.extend(fill_placeholders(&template, claims)?.iter().map(|name| json::quoted(name))),
             None => any.push(item.text.into()),
         }
     }
@@ -127,7 +128,7 @@ fn tenants(list: Value<'_>, claims: &ClaimValues<'_>) -> Result<Vec<Vec<u8>>, St
 }
 
 /// Returns the text for each combination of the values of the claims that a template names.
-fn fill(mut template: &str, claims: &ClaimValues<'_>) -> Result<Vec<String>, String> {
+fn fill_placeholders(mut template: &str, claims: &ClaimValues<'_>) -> Result<Vec<String>, String> {
     let mut texts = vec![String::new()];
     while !template.is_empty() {
         let (values, rest) = match template.find(['{', '}']) {
@@ -160,7 +161,7 @@ fn fill(mut template: &str, claims: &ClaimValues<'_>) -> Result<Vec<String>, Str
 mod tests {
     use super::*;
 
-    fn expanded(grants: &str) -> Result<String, String> {
+    fn expand_with_test_claims(grants: &str) -> Result<String, String> {
         expand(grants, &|name| match name {
             "sub" => vec!["a*\"{x}".into()],
             "groups" => vec!["g".into(), "h".into(), "\0".into()],
@@ -177,20 +178,23 @@ mod tests {
             (r#"{"tenant":"t-{groups}","read":true}"#, r#"{"tenant":["t-g","t-h"],"read":true}"#),
             (r#"{"read":[{"filter":{"session":["s*","{no}*"]}}]}"#, r#"{"read":[{"filter":{"session":["s*"]}}]}"#),
         ] {
-            assert_eq!(expanded(grants).unwrap(), expected);
+            assert_eq!(expand_with_test_claims(grants).unwrap(), expected);
         }
     }
 
     #[test]
     fn a_missing_claim_removes_the_whole_entry() {
         let grants = r#"{"read":[{"capture":"none","filter":{"agent":"a","session":"{no}*"}}],"tenant":"{no}"}"#;
-        assert_eq!(expanded(grants).unwrap(), r#"{"read":[],"tenant":[]}"#);
+        assert_eq!(expand_with_test_claims(grants).unwrap(), r#"{"read":[],"tenant":[]}"#);
     }
 
     #[test]
     fn malformed_and_oversized_templates_are_errors() {
         for session in ["{sub", "sub}", "{}", "{a{b}", "{ sub }", "*{sub}", "{many}{many}"] {
-            assert!(expanded(&format!(r#"{{"publish":[{{"session":"{session}"}}]}}"#)).is_err(), "{session}");
+            assert!(
+                expand_with_test_claims(&format!(r#"{{"publish":[{{"session":"{session}"}}]}}"#)).is_err(),
+                "{session}"
+            );
         }
     }
 }

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use crate::base::mutex::lock;
+use crate::ops::auth_settings::ClientLimits;
 use crate::ops::principals::PrincipalTable;
-use crate::ops::scoped::ClientLimits;
 
 #[derive(Debug, Default)]
 pub(crate) struct ClientUsage {
@@ -28,7 +28,7 @@ impl ClientUsage {
     }
 
     /// Counts a connection, unless the client already has `max` of them.
-    pub(crate) fn connect(self: &Arc<Self>, address: IpAddr, max: usize) -> Option<ConnectionPermit> {
+    pub(crate) fn try_acquire_permit(self: &Arc<Self>, address: IpAddr, max: usize) -> Option<ConnectionPermit> {
         let mut connections = lock(&self.connections);
         let count = connections.entry(address).or_default();
         (*count < max).then(|| {

@@ -1,6 +1,6 @@
 //! The thread that verifies JWTs.
 //!
-//! It passes a token that no key verifies to the thread of its issuer's key set (`refresh.rs`). A slow provider
+//! It passes a token that no key verifies to the thread of its issuer's key set (`key_refresh.rs`). A slow provider
 //! therefore delays neither tokens whose key is known nor other issuers' tokens. All queues are bounded, and every job
 //! gets a reply.
 
@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::{Sender, bounded};
 
+use super::key_refresh::RefreshHandle;
 use super::policy::AccessPolicy;
-use super::refresh::RefreshHandle;
 use super::{Authority, QUEUE_FULL, QUEUE_MAX, VerifyJob};
 use crate::base::mutex::lock;
 use crate::engine::spawn;
@@ -40,24 +40,24 @@ impl VerifyQueue {
     }
 
     /// Makes a policy current, and fetches the key sets whose settings are new. After an error, nothing has changed.
-    pub(crate) fn install(&self, authority: &Arc<Authority>, policy: AccessPolicy) -> io::Result<()> {
+    pub(crate) fn install_policy(&self, authority: &Arc<Authority>, policy: AccessPolicy) -> io::Result<()> {
         let (mut refreshers, mut added) = (lock(&self.refreshers), Vec::<RefreshHandle>::new());
         for issuer in policy.issuers() {
-            if let Some(remote) = issuer.remote()
+            if let Some(remote) = issuer.remote_keys()
                 && !refreshers.iter().chain(&added).any(|handle| handle.remote == *remote)
             {
                 added.push(RefreshHandle::start(authority, remote, &issuer.settings.issuer)?);
             }
         }
-        refreshers.retain(|handle| policy.issuers().iter().any(|issuer| issuer.remote() == Some(&handle.remote)));
-        authority.update(|previous| Some(policy.succeeding(previous)));
+        refreshers.retain(|handle| policy.issuers().iter().any(|issuer| issuer.remote_keys() == Some(&handle.remote)));
+        authority.update_policy(|previous| Some(policy.inherit_fetched_keys(previous)));
         added.iter().for_each(RefreshHandle::request_fetch);
         refreshers.append(&mut added);
         Ok(())
     }
 
     /// Fetches all key sets again.
-    pub(crate) fn refetch(&self) {
+    pub(crate) fn refetch_keys(&self) {
         lock(&self.refreshers).iter().for_each(RefreshHandle::request_fetch);
     }
 }
@@ -65,11 +65,11 @@ impl VerifyQueue {
 fn verify(job: VerifyJob, authority: &Authority, refreshers: &Mutex<Vec<RefreshHandle>>) {
     let (policy, now_ms) = (authority.policy(), now_ms());
     let result = policy.verify(&job.token, &authority.usage, now_ms, &mut |_| {});
-    if result.as_ref().is_err_and(|fault| fault.is_about_keys())
+    if result.as_ref().is_err_and(|fault| fault.may_need_newer_keys())
         && let Some((remote, lookup)) = policy.key_lookup(&job.token, now_ms)
         && let Some(handle) = lock(refreshers).iter().find(|handle| handle.remote == *remote)
     {
-        return handle.look_up(job, lookup);
+        return handle.queue_lookup(job, lookup);
     }
     (job.reply)(result);
 }
@@ -77,7 +77,7 @@ fn verify(job: VerifyJob, authority: &Authority, refreshers: &Mutex<Vec<RefreshH
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::jwt::TokenFault;
+    use crate::auth::jwt::TokenError;
 
     #[test]
     fn a_full_queue_replies_at_once() {
@@ -86,6 +86,6 @@ mod tests {
         for results in [results.clone(), results] {
             queue.submit(VerifyJob { token: Vec::new(), reply: Box::new(move |result| results.send(result).unwrap()) });
         }
-        assert!(matches!(received.try_iter().collect::<Vec<_>>()[..], [Err(TokenFault::Unavailable(..))]));
+        assert!(matches!(received.try_iter().collect::<Vec<_>>()[..], [Err(TokenError::Unavailable(..))]));
     }
 }

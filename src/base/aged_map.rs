@@ -25,7 +25,8 @@ impl<V> Default for AgedMap<V> {
 
 impl<V> AgedMap<V> {
     /// The memory per entry, without the text of its name.
-    pub const ENTRY_BYTES: usize = footprint::item::<(u64, Arc<str>)>() + footprint::item::<(Arc<str>, (u64, V))>();
+    pub const ENTRY_BYTES: usize = footprint::collection_item_bytes::<(u64, Arc<str>)>()
+        + footprint::collection_item_bytes::<(Arc<str>, (u64, V))>();
 
     /// Inserts a value as the newest. The name must not be in the map.
     pub fn insert(&mut self, name: Arc<str>, value: V) {
@@ -69,12 +70,12 @@ impl<V> AgedMap<V> {
     }
 
     /// Iterates in name order, starting at `name`.
-    pub fn names_from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &V)> {
+    pub fn iter_by_name_from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &V)> {
         self.by_name.range::<str, _>((name, Bound::Unbounded)).map(|(name, (_, value))| (name, value))
     }
 
     /// Iterates over ages and names in insertion order, starting at `age`.
-    pub fn ages_from(&self, age: u64) -> impl Iterator<Item = (u64, &str)> {
+    pub fn iter_by_age_from(&self, age: u64) -> impl Iterator<Item = (u64, &str)> {
         self.by_age.range(age..).map(|(age, name)| (*age, &**name))
     }
 }
@@ -83,9 +84,9 @@ impl<V> AgedMap<V> {
 mod tests {
     use super::*;
 
-    fn names(map: &AgedMap<char>) -> (Vec<&str>, Vec<&str>) {
-        let by_name = map.names_from(Bound::Unbounded).map(|(name, _)| &**name);
-        (by_name.collect(), map.ages_from(0).map(|(_, name)| name).collect())
+    fn names_in_both_orders(map: &AgedMap<char>) -> (Vec<&str>, Vec<&str>) {
+        let by_name = map.iter_by_name_from(Bound::Unbounded).map(|(name, _)| &**name);
+        (by_name.collect(), map.iter_by_age_from(0).map(|(_, name)| name).collect())
     }
 
     #[test]
@@ -94,24 +95,24 @@ mod tests {
         for (name, value) in [("c", '1'), ("a", '2'), ("b", '3')] {
             map.insert(name.into(), value);
         }
-        assert_eq!(names(&map), (vec!["a", "b", "c"], vec!["c", "a", "b"]));
+        assert_eq!(names_in_both_orders(&map), (vec!["a", "b", "c"], vec!["c", "a", "b"]));
         assert_eq!((map.remove("a"), map.remove("a"), map.get("a")), (Some('2'), None, None));
         map.insert("a".into(), '4');
-        assert_eq!(names(&map), (vec!["a", "b", "c"], vec!["c", "b", "a"]));
+        assert_eq!(names_in_both_orders(&map), (vec!["a", "b", "c"], vec!["c", "b", "a"]));
         assert_eq!((map.get("a"), map.len()), (Some(&'4'), 3));
         assert_eq!(map.pop_oldest().as_deref(), Some("c"));
-        assert_eq!(names(&map), (vec!["a", "b"], vec!["b", "a"]));
+        assert_eq!(names_in_both_orders(&map), (vec!["a", "b"], vec!["b", "a"]));
     }
 
     #[test]
     fn iteration_by_age_resumes_after_changes() {
         let mut map = AgedMap::default();
         ["a", "b", "c"].into_iter().for_each(|name| map.insert(name.into(), ()));
-        let (age, name) = map.ages_from(0).nth(1).unwrap();
+        let (age, name) = map.iter_by_age_from(0).nth(1).unwrap();
         assert_eq!(name, "b");
         map.remove("b");
         map.remove("a");
         map.insert("a".into(), ());
-        assert_eq!(map.ages_from(age + 1).map(|(_, name)| name).collect::<Vec<_>>(), ["c", "a"]);
+        assert_eq!(map.iter_by_age_from(age + 1).map(|(_, name)| name).collect::<Vec<_>>(), ["c", "a"]);
     }
 }

@@ -17,7 +17,7 @@ const SLACK: usize = 4;
 
 /// A change to a target's reference count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum RefCountChange {
     Insert,
     /// Does nothing if the target is absent.
     Remove,
@@ -55,7 +55,7 @@ impl<T> Default for PrefixBuckets<T> {
 }
 
 impl<T: Copy + Ord> Bucket<T> {
-    fn of(target: T) -> Self {
+    fn with_target(target: T) -> Self {
         Self(vec![(target, 1)])
     }
 
@@ -70,17 +70,17 @@ impl<T: Copy + Ord> Bucket<T> {
     }
 
     /// Calls `found` for each target, in ascending order.
-    pub fn each(&self, found: &mut impl FnMut(T)) {
+    pub fn for_each_target(&self, found: &mut impl FnMut(T)) {
         for (target, _) in &self.0 {
             found(*target);
         }
     }
 
-    pub fn change(&mut self, target: T, change: Change) {
+    pub fn update_ref_count(&mut self, target: T, change: RefCountChange) {
         let at = self.0.binary_search_by(|(entered, _)| entered.cmp(&target));
         match (at, change) {
-            (Ok(at), Change::Insert) => self.0[at].1 += 1,
-            (Ok(at), Change::Remove) => {
+            (Ok(at), RefCountChange::Insert) => self.0[at].1 += 1,
+            (Ok(at), RefCountChange::Remove) => {
                 self.0[at].1 -= 1;
                 if self.0[at].1 == 0 {
                     self.0.remove(at);
@@ -89,8 +89,8 @@ impl<T: Copy + Ord> Bucket<T> {
                     }
                 }
             }
-            (Err(at), Change::Insert) => self.0.insert(at, (target, 1)),
-            (Err(_), Change::Remove) => {}
+            (Err(at), RefCountChange::Insert) => self.0.insert(at, (target, 1)),
+            (Err(_), RefCountChange::Remove) => {}
         }
     }
 }
@@ -99,7 +99,7 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
     /// Returns the memory for a key with one target, without the key's heap data.
     #[must_use]
     pub const fn entry_footprint() -> usize {
-        footprint::allocation(size_of::<(T, u32)>()) + footprint::table_entry::<(K, Bucket<T>)>()
+        footprint::allocation_bytes(size_of::<(T, u32)>()) + footprint::table_entry_bytes::<(K, Bucket<T>)>()
     }
 
     #[must_use]
@@ -113,30 +113,30 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
     }
 
     /// Calls `found` for each target under `key`.
-    pub fn each<Q: Eq + Hash + ?Sized>(&self, key: &Q, found: &mut impl FnMut(T))
+    pub fn for_each_target<Q: Eq + Hash + ?Sized>(&self, key: &Q, found: &mut impl FnMut(T))
     where
         K: Borrow<Q>,
     {
         if !self.0.is_empty()
             && let Some(bucket) = self.0.get(key)
         {
-            bucket.each(found);
+            bucket.for_each_target(found);
         }
     }
 
-    pub fn change(&mut self, key: &K, target: T, change: Change) {
+    pub fn update_ref_count(&mut self, key: &K, target: T, change: RefCountChange) {
         match (self.0.get_mut(key), change) {
             (Some(bucket), _) => {
-                bucket.change(target, change);
+                bucket.update_ref_count(target, change);
                 if bucket.is_empty() {
                     self.0.remove(key);
-                    shrink(&mut self.0);
+                    shrink_if_sparse(&mut self.0);
                 }
             }
-            (None, Change::Insert) => {
-                self.0.insert(key.clone(), Bucket::of(target));
+            (None, RefCountChange::Insert) => {
+                self.0.insert(key.clone(), Bucket::with_target(target));
             }
-            (None, Change::Remove) => {}
+            (None, RefCountChange::Remove) => {}
         }
     }
 }
@@ -148,23 +148,23 @@ impl<T: Copy + Ord> PrefixBuckets<T> {
     }
 
     /// Changes a target's reference count under `prefix`, which must end with a dot.
-    pub fn change(&mut self, prefix: &Arc<str>, target: T, change: Change) {
+    pub fn update_ref_count(&mut self, prefix: &Arc<str>, target: T, change: RefCountChange) {
         match (self.0.get_mut(prefix), change) {
             (Some(bucket), _) => {
-                bucket.change(target, change);
+                bucket.update_ref_count(target, change);
                 if bucket.is_empty() {
                     self.0.remove(prefix);
                 }
             }
-            (None, Change::Insert) => {
-                self.0.insert(Arc::clone(prefix), Bucket::of(target));
+            (None, RefCountChange::Insert) => {
+                self.0.insert(Arc::clone(prefix), Bucket::with_target(target));
             }
-            (None, Change::Remove) => {}
+            (None, RefCountChange::Remove) => {}
         }
     }
 
     /// Calls `found` for each target under a prefix of `name`, longest prefix first.
-    pub fn each_prefix_of(&self, name: &str, found: &mut impl FnMut(T)) {
+    pub fn for_each_prefix_match(&self, name: &str, found: &mut impl FnMut(T)) {
         if self.0.is_empty() {
             return;
         }
@@ -173,7 +173,7 @@ impl<T: Copy + Ord> PrefixBuckets<T> {
         while let Some((prefix, bucket)) = self.0.range::<str, _>((Unbounded, Included(rest))).next_back() {
             let mut shared = prefix.bytes().zip(rest.bytes()).take_while(|(a, b)| a == b).count();
             if shared == prefix.len() {
-                bucket.each(found);
+                bucket.for_each_target(found);
                 // Drops the dot, so that the next prefix is shorter.
                 shared -= 1;
             }
@@ -186,7 +186,7 @@ impl<T: Copy + Ord> PrefixBuckets<T> {
 }
 
 /// Shrinks a table that is mostly empty.
-pub fn shrink<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
+pub fn shrink_if_sparse<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
     if map.capacity() > SLACK * map.len() {
         map.shrink_to(2 * map.len());
     }
@@ -198,7 +198,7 @@ mod tests {
 
     use super::*;
 
-    fn each(walk: impl FnOnce(&mut dyn FnMut(u32))) -> Vec<u32> {
+    fn collect_targets(walk: impl FnOnce(&mut dyn FnMut(u32))) -> Vec<u32> {
         let mut targets = Vec::new();
         walk(&mut |target| targets.push(target));
         targets
@@ -209,16 +209,16 @@ mod tests {
         let mut buckets = Buckets::<Arc<str>, u32>::default();
         let key: Arc<str> = "a".into();
         for target in [2, 1, 2] {
-            buckets.change(&key, target, Change::Insert);
+            buckets.update_ref_count(&key, target, RefCountChange::Insert);
         }
-        buckets.change(&key, 3, Change::Remove);
-        buckets.change(&"b".into(), 1, Change::Remove);
-        assert_eq!(each(|mut found| buckets.each("a", &mut found)), [1, 2]);
-        buckets.change(&key, 2, Change::Remove);
-        assert_eq!(each(|mut found| buckets.each("a", &mut found)), [1, 2]);
-        buckets.change(&key, 2, Change::Remove);
-        buckets.change(&key, 1, Change::Remove);
-        assert_eq!(each(|mut found| buckets.each("a", &mut found)), [0; 0]);
+        buckets.update_ref_count(&key, 3, RefCountChange::Remove);
+        buckets.update_ref_count(&"b".into(), 1, RefCountChange::Remove);
+        assert_eq!(collect_targets(|mut found| buckets.for_each_target("a", &mut found)), [1, 2]);
+        buckets.update_ref_count(&key, 2, RefCountChange::Remove);
+        assert_eq!(collect_targets(|mut found| buckets.for_each_target("a", &mut found)), [1, 2]);
+        buckets.update_ref_count(&key, 2, RefCountChange::Remove);
+        buckets.update_ref_count(&key, 1, RefCountChange::Remove);
+        assert_eq!(collect_targets(|mut found| buckets.for_each_target("a", &mut found)), [0; 0]);
         assert!(buckets.is_empty());
     }
 
@@ -226,10 +226,10 @@ mod tests {
     fn removing_all_entries_frees_their_memory() {
         let mut buckets = Buckets::<u32, u32>::default();
         let mut bucket = Bucket::default();
-        for change in [Change::Insert, Change::Remove] {
+        for change in [RefCountChange::Insert, RefCountChange::Remove] {
             for number in 0..1000 {
-                buckets.change(&number, 0, change);
-                bucket.change(number, change);
+                buckets.update_ref_count(&number, 0, change);
+                bucket.update_ref_count(number, change);
             }
         }
         assert!(buckets.is_empty() && bucket.is_empty());
@@ -244,16 +244,16 @@ mod tests {
         ) {
             let mut stored = PrefixBuckets::default();
             for (target, prefix) in (0..).zip(&prefixes) {
-                stored.change(&prefix.as_str().into(), target, Change::Insert);
+                stored.update_ref_count(&prefix.as_str().into(), target, RefCountChange::Insert);
             }
             for name in &names {
-                let mut targets = each(|mut found| stored.each_prefix_of(name, &mut found));
+                let mut targets = collect_targets(|mut found| stored.for_each_prefix_match(name, &mut found));
                 targets.sort_unstable();
                 let expected: Vec<u32> = (0..).zip(&prefixes).filter(|(_, prefix)| name.starts_with(prefix.as_str())).map(|(target, _)| target).collect();
                 prop_assert_eq!(targets, expected, "{}", name);
             }
             for (target, prefix) in (0..).zip(&prefixes) {
-                stored.change(&prefix.as_str().into(), target, Change::Remove);
+                stored.update_ref_count(&prefix.as_str().into(), target, RefCountChange::Remove);
             }
             prop_assert!(stored.is_empty());
         }

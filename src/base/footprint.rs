@@ -9,7 +9,7 @@ const ALIGNMENT_BYTES: usize = 16;
 
 /// Returns the memory that an allocation of `bytes` takes.
 #[must_use]
-pub const fn allocation(bytes: usize) -> usize {
+pub const fn allocation_bytes(bytes: usize) -> usize {
     if bytes == 0 {
         return 0;
     }
@@ -19,25 +19,25 @@ pub const fn allocation(bytes: usize) -> usize {
 
 /// Returns the memory of an `Arc<str>` of `len` bytes.
 #[must_use]
-pub const fn text(len: usize) -> usize {
-    allocation(2 * size_of::<usize>() + len)
+pub const fn arc_str_bytes(len: usize) -> usize {
+    allocation_bytes(2 * size_of::<usize>() + len)
 }
 
 /// Returns the memory per hash table entry, with its control byte, at the load factor of 7/16 after growth.
 #[must_use]
-pub const fn table_entry<T>() -> usize {
+pub const fn table_entry_bytes<T>() -> usize {
     (size_of::<T>() + 1) * 16 / 7 + 1
 }
 
 /// Returns the memory of a hash table with this `capacity`, at the maximum load factor of 7/8.
 #[must_use]
-pub const fn table<T>(capacity: usize) -> usize {
+pub const fn hash_table_bytes<T>(capacity: usize) -> usize {
     capacity.div_ceil(7) * 8 * (size_of::<T>() + 1)
 }
 
 /// Returns the memory per item of a vector or B-tree, which may be half empty.
 #[must_use]
-pub const fn item<T>() -> usize {
+pub const fn collection_item_bytes<T>() -> usize {
     2 * size_of::<T>()
 }
 
@@ -46,16 +46,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allocations_have_a_least_size_and_a_header() {
+    fn allocations_have_a_minimum_size_and_a_header() {
         for (bytes, taken) in [(0, 0), (1, 32), (24, 32), (25, 48), (40, 48), (41, 64), (1 << 20, (1 << 20) + 16)] {
-            assert_eq!(allocation(bytes), taken, "{bytes}");
+            assert_eq!(allocation_bytes(bytes), taken, "{bytes}");
         }
     }
 
     #[test]
-    fn a_table_counts_as_just_grown() {
-        assert!(table_entry::<[u8; 15]>() * 7 >= 16 * 16);
-        assert_eq!(text(8), 32);
-        assert_eq!(item::<u64>(), 16);
+    fn estimates_include_spare_capacity_and_overhead() {
+        assert!(table_entry_bytes::<[u8; 15]>() * 7 >= 16 * 16);
+        assert_eq!(arc_str_bytes(8), 32);
+        assert_eq!(collection_item_bytes::<u64>(), 16);
     }
 }

@@ -43,7 +43,7 @@ impl LeaseTerm {
 
     /// Returns whether the lease is still held. If it has expired, ends the term, so that a late renewal cannot revive
     /// a term whose state the caller has dropped.
-    pub(crate) fn check(&self, now: Now) -> bool {
+    pub(crate) fn check_held(&self, now: Now) -> bool {
         let has_expired = self.expires_at().is_due(now);
         if has_expired {
             self.end();
@@ -69,9 +69,9 @@ mod tests {
     fn a_renewal_extends_a_term_but_does_not_revive_it() {
         let term = LeaseTerm::new(1, Deadline(100));
         term.extend(Deadline(200));
-        assert!(term.check(Now(199)) && !term.has_ended());
-        assert!(!term.check(Now(200)));
+        assert!(term.check_held(Now(199)) && !term.has_ended());
+        assert!(!term.check_held(Now(200)));
         term.extend(Deadline(300));
-        assert!(!term.check(Now(201)) && term.has_ended());
+        assert!(!term.check_held(Now(201)) && term.has_ended());
     }
 }

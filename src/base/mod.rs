@@ -2,6 +2,7 @@
 
 pub(crate) mod aged_map;
 pub(crate) mod buckets;
+mod compat;
 pub(crate) mod excerpt;
 pub(crate) mod footprint;
 pub(crate) mod lease_term;

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::segment_pool::{NoRoom, Segment, SegmentClass, SegmentPool};
+use super::segment_pool::{PoolFull, Segment, SegmentClass, SegmentPool};
 
 /// An index shrinks when its capacity exceeds this multiple of its length.
 const SLACK: usize = 4;
@@ -87,7 +87,7 @@ impl<T> ChargedQueue<T> {
         self.capacity * size_of::<T>()
     }
 
-    fn reserve(&mut self, pool: &mut SegmentPool, count: usize) -> Result<(), NoRoom> {
+    fn reserve(&mut self, pool: &mut SegmentPool, count: usize) -> Result<(), PoolFull> {
         while self.items.len() + count > self.capacity {
             let more = self.capacity / 2 + 1;
             pool.charge(more * size_of::<T>())?;
@@ -123,14 +123,14 @@ impl<M: Copy> SegmentLog<M> {
     /// Returns the pool memory held: whole segments and the indexes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes_to(self.limit()) + self.records.bytes() + self.pieces.bytes()
+        self.bytes_before(self.capacity_end()) + self.records.bytes() + self.pieces.bytes()
     }
 
     /// Appends the concatenation of `parts` as one record.
     ///
     /// # Errors
-    /// [`NoRoom`] if the pool is full. The records are then unchanged.
-    pub fn push(&mut self, pool: &mut SegmentPool, note: M, parts: &[&[u8]]) -> Result<(), NoRoom> {
+    /// [`PoolFull`] if the pool is full. The records are then unchanged.
+    pub fn push(&mut self, pool: &mut SegmentPool, note: M, parts: &[&[u8]]) -> Result<(), PoolFull> {
         self.reserve(pool, 1, parts.iter().map(|part| part.len()).sum())?;
         self.records.items.push_back(LogRecord { start: self.end, note });
         parts.iter().for_each(|part| self.write(pool, part));
@@ -138,7 +138,7 @@ impl<M: Copy> SegmentLog<M> {
     }
 
     /// Appends all of `records` with one copy per segment, or none of them if the pool is full.
-    pub(crate) fn extend(&mut self, pool: &mut SegmentPool, records: &PackedRecords<M>) -> Result<(), NoRoom> {
+    pub(crate) fn extend(&mut self, pool: &mut SegmentPool, records: &PackedRecords<M>) -> Result<(), PoolFull> {
         self.reserve(pool, records.len(), records.bytes.len())?;
         let placed = |record: &LogRecord<M>| LogRecord { start: self.end + record.start, note: record.note };
         self.records.items.extend(records.records.iter().map(placed));
@@ -150,7 +150,7 @@ impl<M: Copy> SegmentLog<M> {
     #[inline]
     fn write(&mut self, pool: &mut SegmentPool, mut bytes: &[u8]) {
         let end = self.end + bytes.len() as u64;
-        for (segment, range) in self.span(self.end..end) {
+        for (segment, range) in self.segment_ranges(self.end..end) {
             let (piece, rest) = bytes.split_at(range.len());
             pool.bytes_mut(segment)[range].copy_from_slice(piece);
             bytes = rest;
@@ -166,7 +166,7 @@ impl<M: Copy> SegmentLog<M> {
     }
 
     /// Removes the `count` oldest records, or all if there are fewer.
-    pub(crate) fn discard(&mut self, pool: &mut SegmentPool, count: usize) {
+    pub(crate) fn discard_oldest(&mut self, pool: &mut SegmentPool, count: usize) {
         self.records.items.drain(..count.min(self.len()));
         self.release_unused(pool);
     }
@@ -189,32 +189,32 @@ impl<M: Copy> SegmentLog<M> {
 
     /// Returns a record's note. Index 0 is the oldest.
     #[must_use]
-    pub fn note(&self, index: usize) -> Option<M> {
+    pub fn metadata(&self, index: usize) -> Option<M> {
         self.records.items.get(index).map(|record| record.note)
     }
 
     #[must_use]
     pub fn record_len(&self, index: usize) -> Option<usize> {
-        self.range(index).map(|range| (range.end - range.start) as usize)
+        self.record_range(index).map(|range| (range.end - range.start) as usize)
     }
 
     /// Appends a record to `out` and returns its note. Index 0 is the oldest.
     pub fn read(&self, pool: &SegmentPool, index: usize, out: &mut Vec<u8>) -> Option<M> {
         out.reserve(self.record_len(index)?);
-        for (segment, range) in self.span(self.range(index)?) {
+        for (segment, range) in self.segment_ranges(self.record_range(index)?) {
             out.extend_from_slice(&pool.bytes(segment)[range]);
         }
-        self.note(index)
+        self.metadata(index)
     }
 
     /// Returns the positions of a record.
-    fn range(&self, index: usize) -> Option<Range<u64>> {
+    fn record_range(&self, index: usize) -> Option<Range<u64>> {
         let start = self.records.items.get(index)?.start;
         Some(start..self.records.items.get(index + 1).map_or(self.end, |next| next.start))
     }
 
     /// Maps a range of positions to ranges of segments.
-    fn span(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = (&Segment, Range<usize>)> {
+    fn segment_ranges(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = (&Segment, Range<usize>)> {
         let after = self.pieces.items.partition_point(|piece| piece.start <= start);
         let pieces = self.pieces.items.range(after.saturating_sub(1)..);
         pieces.take_while(move |piece| piece.start < end).map(move |piece| {
@@ -225,18 +225,18 @@ impl<M: Copy> SegmentLog<M> {
     }
 
     /// Returns the bytes from the start of the oldest segment to `position`.
-    fn bytes_to(&self, position: u64) -> usize {
+    fn bytes_before(&self, position: u64) -> usize {
         self.pieces.items.front().map_or(0, |oldest| (position - oldest.start) as usize)
     }
 
     /// Returns the position at which the last segment ends.
-    fn limit(&self) -> u64 {
+    fn capacity_end(&self) -> u64 {
         self.pieces.items.back().map_or(self.end, LogPiece::end)
     }
 
     /// Reserves memory for `records` more records of `len` bytes in total. On failure, frees the new segments.
     #[inline]
-    fn reserve(&mut self, pool: &mut SegmentPool, records: usize, len: usize) -> Result<(), NoRoom> {
+    fn reserve(&mut self, pool: &mut SegmentPool, records: usize, len: usize) -> Result<(), PoolFull> {
         let before = self.pieces.items.len();
         self.records.reserve(pool, records).and_then(|()| self.add_segments(pool, len)).inspect_err(|_| {
             self.pieces.items.drain(before..).for_each(|piece| pool.put(piece.segment));
@@ -246,13 +246,13 @@ impl<M: Copy> SegmentLog<M> {
 
     /// Adds segments until `len` more bytes fit.
     #[inline]
-    fn add_segments(&mut self, pool: &mut SegmentPool, len: usize) -> Result<(), NoRoom> {
+    fn add_segments(&mut self, pool: &mut SegmentPool, len: usize) -> Result<(), PoolFull> {
         let end = self.end + len as u64;
-        let class = class_for(self.bytes_to(self.end) + len);
-        while self.limit() < end {
+        let class = segment_class_for_log(self.bytes_before(self.end) + len);
+        while self.capacity_end() < end {
             self.pieces.reserve(pool, 1)?;
-            let segment = take(pool, class)?;
-            self.pieces.items.push_back(LogPiece { start: self.limit(), segment });
+            let segment = take_largest_available(pool, class)?;
+            self.pieces.items.push_back(LogPiece { start: self.capacity_end(), segment });
         }
         Ok(())
     }
@@ -264,15 +264,15 @@ impl<M: Copy> SegmentLog<M> {
 }
 
 /// Returns the segment size for a log of `bytes`. It wastes at most a quarter of them, or 1 KiB.
-fn class_for(bytes: usize) -> SegmentClass {
+fn segment_class_for_log(bytes: usize) -> SegmentClass {
     SegmentClass::ALL.into_iter().find(|class| bytes < 16 * class.bytes()).unwrap_or(SegmentClass::Kib64)
 }
 
 /// Takes a segment of `class`, or the largest smaller one that is available.
-fn take(pool: &mut SegmentPool, mut class: SegmentClass) -> Result<Segment, NoRoom> {
+fn take_largest_available(pool: &mut SegmentPool, mut class: SegmentClass) -> Result<Segment, PoolFull> {
     loop {
         match (pool.take(class), class.smaller()) {
-            (Err(NoRoom), Some(smaller)) => class = smaller,
+            (Err(PoolFull), Some(smaller)) => class = smaller,
             (taken, _) => return taken,
         }
     }
@@ -294,7 +294,7 @@ mod tests {
         Clear,
     }
 
-    fn steps() -> impl Strategy<Value = Vec<Step>> {
+    fn arbitrary_steps() -> impl Strategy<Value = Vec<Step>> {
         let len = prop_oneof![8 => 0usize..2000, 1 => 0usize..100_000, 1 => Just(1024), 1 => Just(0)];
         let step = prop_oneof![
             3 => prop::collection::vec(len.clone(), 0..12).prop_map(Step::Extend),
@@ -308,25 +308,25 @@ mod tests {
     }
 
     /// Returns bytes that depend on `seed` and on their offset.
-    fn part(seed: usize, len: usize) -> Vec<u8> {
+    fn test_bytes(seed: usize, len: usize) -> Vec<u8> {
         (0..len).map(|at| (at * 7 + at / 251 + seed) as u8).collect()
     }
 
-    fn assert_same(log: &SegmentLog<usize>, pool: &SegmentPool, expected: &VecDeque<(usize, Vec<u8>)>) {
+    fn assert_matches_model(log: &SegmentLog<usize>, pool: &SegmentPool, expected: &VecDeque<(usize, Vec<u8>)>) {
         assert_eq!(log.len(), expected.len());
         let mut out = Vec::new();
         for (index, (note, record)) in expected.iter().enumerate() {
             out.truncate(1);
             assert_eq!(log.read(pool, index, &mut out), Some(*note));
             assert!(out.ends_with(record) && out.len() - record.len() <= 1, "record {index}");
-            assert_eq!((log.note(index), log.record_len(index)), (Some(*note), Some(record.len())));
+            assert_eq!((log.metadata(index), log.record_len(index)), (Some(*note), Some(record.len())));
         }
         let after = expected.len();
-        assert_eq!((log.note(after), log.record_len(after), log.read(pool, after, &mut out)), (None, None, None));
+        assert_eq!((log.metadata(after), log.record_len(after), log.read(pool, after, &mut out)), (None, None, None));
     }
 
     #[test]
-    fn a_small_log_is_small() {
+    fn a_small_log_uses_little_memory() {
         let mut pool = SegmentPool::new(PoolBudget::new(2 * CHUNK_BYTES));
         let mut log = SegmentLog::default();
         log.push(&mut pool, 1u32, &[&[1; 700], &[2; 100]]).unwrap();
@@ -368,7 +368,7 @@ mod tests {
     proptest! {
         #[test]
         #[ignore = "slow"]
-        fn records_round_trip_and_all_memory_is_released(steps in steps()) {
+        fn records_round_trip_and_all_memory_is_released(steps in arbitrary_steps()) {
             let budget = PoolBudget::new(8 * CHUNK_BYTES);
             let mut pool = SegmentPool::new(budget.clone());
             let mut log = SegmentLog::default();
@@ -376,12 +376,12 @@ mod tests {
             for (number, step) in steps.into_iter().enumerate() {
                 match step {
                     Step::Push(lens) => {
-                        let parts: Vec<Vec<u8>> = lens.iter().map(|len| part(number, *len)).collect();
+                        let parts: Vec<Vec<u8>> = lens.iter().map(|len| test_bytes(number, *len)).collect();
                         let slices: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
                         match log.push(&mut pool, number, &slices) {
                             Ok(()) => expected.push_back((number, parts.concat())),
                             // Fragmentation alone must not cause a failure: the log must nearly fill the budget.
-                            Err(NoRoom) => {
+                            Err(PoolFull) => {
                                 let live: usize = expected.iter().map(|(_, record)| record.len()).sum();
                                 let wanted = live + lens.iter().sum::<usize>();
                                 prop_assert!(wanted + 3 * CHUNK_BYTES > budget.capacity_bytes(), "{wanted}");
@@ -389,14 +389,14 @@ mod tests {
                         }
                     }
                     Step::Extend(lens) => {
-                        let records: Vec<_> = (number..).zip(lens).map(|(note, len)| (note, part(note, len))).collect();
+                        let records: Vec<_> = (number..).zip(lens).map(|(note, len)| (note, test_bytes(note, len))).collect();
                         let packed = PackedRecords::new(records.iter().map(|(note, bytes)| (*note, &bytes[..])));
                         if log.extend(&mut pool, &packed).is_ok() {
                             expected.extend(records);
                         }
                     }
                     Step::Discard(count) => {
-                        log.discard(&mut pool, count);
+                        log.discard_oldest(&mut pool, count);
                         expected.drain(..count.min(expected.len()));
                     }
                     Step::Pop(times) => for _ in 0..times {
@@ -410,7 +410,7 @@ mod tests {
                 pool.check_invariants();
                 prop_assert!(log.bytes() <= pool.held_bytes());
                 prop_assert!(log.len() > 0 || (log.bytes(), pool.held_bytes()) == (0, 0));
-                assert_same(&log, &pool, &expected);
+                assert_matches_model(&log, &pool, &expected);
             }
             log.clear(&mut pool);
             prop_assert_eq!(budget.used_bytes(), 0);

@@ -4,7 +4,7 @@
 //! whole 64 KiB chunks to the budget and divides them into segments of mixed sizes. A chunk is released with its last
 //! segment, so no capacity is stranded in one size class or on one core. Index memory is charged to the same budget.
 //!
-//! A [`Segment`] is a handle that cannot be copied or forged. Its bytes are accessed through its pool. On [`NoRoom`],
+//! A [`Segment`] is a handle that cannot be copied or forged. Its bytes are accessed through its pool. On [`PoolFull`],
 //! the caller decides what to evict.
 //!
 //! Invariants:
@@ -16,6 +16,7 @@
 //! Each core also caches up to [`CHUNKS_CACHED_MAX`] free chunks, to avoid allocations. They are not charged to the
 //! budget, so they never cause a failure on another core.
 
+pub use crate::base::compat::segment_pool::*;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -32,15 +33,15 @@ const _: () = assert!(CHUNK_BYTES / UNIT_BYTES == u64::BITS as usize);
 
 /// The allocation would exceed the memory budget. Nothing was allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NoRoom;
+pub struct PoolFull;
 
-impl fmt::Display for NoRoom {
+impl fmt::Display for PoolFull {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the replay buffers have reached their memory limit")
     }
 }
 
-impl std::error::Error for NoRoom {}
+impl std::error::Error for PoolFull {}
 
 /// The memory limit that several pools share.
 #[derive(Debug)]
@@ -75,9 +76,9 @@ impl PoolBudget {
         self.capacity_bytes.saturating_sub(self.used_bytes())
     }
 
-    fn charge(&self, bytes: usize) -> Result<(), NoRoom> {
+    fn charge(&self, bytes: usize) -> Result<(), PoolFull> {
         let within = |used: usize| used.checked_add(bytes).filter(|&sum| sum <= self.capacity_bytes);
-        self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, within).map(drop).map_err(|_| NoRoom)
+        self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, within).map(drop).map_err(|_| PoolFull)
     }
 
     fn release(&self, bytes: usize) {
@@ -107,7 +108,7 @@ impl SegmentClass {
     /// Returns the size of a segment of this class.
     #[must_use]
     pub const fn bytes(self) -> usize {
-        self.units() as usize * UNIT_BYTES
+        self.unit_count() as usize * UNIT_BYTES
     }
 
     /// Returns the smallest class that holds `bytes`, if any does.
@@ -127,21 +128,21 @@ impl SegmentClass {
         }
     }
 
-    const fn units(self) -> u32 {
+    const fn unit_count(self) -> u32 {
         1 << (2 * self as u32)
     }
 
     /// Returns the mask of a segment of this class at unit 0.
-    const fn mask(self) -> u64 {
-        u64::MAX >> (u64::BITS - self.units())
+    const fn unit_mask(self) -> u64 {
+        u64::MAX >> (u64::BITS - self.unit_count())
     }
 
     /// Returns the first aligned unit at which a segment of this class fits into the `free` units.
-    fn fit(self, free: u64) -> Option<u8> {
+    fn first_fit(self, free: u64) -> Option<u8> {
         let starts = match self {
             Self::Kib1 => free,
-            Self::Kib4 => starts_of_4(free),
-            Self::Kib16 => starts_of_16(free),
+            Self::Kib4 => free_runs_of_4(free),
+            Self::Kib16 => free_runs_of_16(free),
             Self::Kib64 => u64::from(free == u64::MAX),
         };
         // The value is below 64, so the cast is lossless.
@@ -149,19 +150,19 @@ impl SegmentClass {
     }
 
     /// Returns the largest class that fits into the `free` units.
-    fn largest(free: u64) -> Option<Self> {
-        Self::ALL.into_iter().rev().find(|class| class.fit(free).is_some())
+    fn largest_fitting(free: u64) -> Option<Self> {
+        Self::ALL.into_iter().rev().find(|class| class.first_fit(free).is_some())
     }
 }
 
 /// Returns a bit at the start of each aligned run of 4 free units.
-fn starts_of_4(free: u64) -> u64 {
+fn free_runs_of_4(free: u64) -> u64 {
     free & free >> 1 & free >> 2 & free >> 3 & 0x1111_1111_1111_1111
 }
 
 /// Returns a bit at the start of each aligned run of 16 free units.
-fn starts_of_16(free: u64) -> u64 {
-    let fours = starts_of_4(free);
+fn free_runs_of_16(free: u64) -> u64 {
+    let fours = free_runs_of_4(free);
     fours & fours >> 4 & fours >> 8 & fours >> 12 & 0x0001_0001_0001_0001
 }
 
@@ -181,8 +182,8 @@ impl Segment {
         self.class.bytes()
     }
 
-    fn mask(&self) -> u64 {
-        self.class.mask() << self.unit
+    fn unit_mask(&self) -> u64 {
+        self.class.unit_mask() << self.unit
     }
 
     fn start(&self) -> usize {
@@ -239,28 +240,28 @@ impl SegmentPool {
     }
 
     /// Allocates a segment, without clearing its bytes.
-    pub fn take(&mut self, class: SegmentClass) -> Result<Segment, NoRoom> {
+    pub fn take(&mut self, class: SegmentClass) -> Result<Segment, PoolFull> {
         // Best fit keeps long runs of free units for large segments.
         let tightest = self.partial.iter().skip(class as usize).find_map(|chunks| chunks.first().copied());
         let chunk = match tightest {
             Some(chunk) => chunk,
-            None => self.open_chunk()?,
+            None => self.allocate_chunk()?,
         };
-        let unit = class.fit(self.free(chunk)).ok_or(NoRoom)?;
+        let unit = class.first_fit(self.free_units(chunk)).ok_or(PoolFull)?;
         let segment = Segment { chunk, unit, class };
-        self.set_free_units(chunk, self.free(chunk) & !segment.mask());
+        self.set_free_units(chunk, self.free_units(chunk) & !segment.unit_mask());
         Ok(segment)
     }
 
     /// Frees a segment.
     pub fn put(&mut self, segment: Segment) {
-        let free = self.free(segment.chunk);
-        debug_assert_eq!(free & segment.mask(), 0, "a segment was freed twice");
-        self.set_free_units(segment.chunk, free | segment.mask());
+        let free = self.free_units(segment.chunk);
+        debug_assert_eq!(free & segment.unit_mask(), 0, "a segment was freed twice");
+        self.set_free_units(segment.chunk, free | segment.unit_mask());
     }
 
     /// Charges other memory, such as an index, to the budget.
-    pub fn charge(&mut self, bytes: usize) -> Result<(), NoRoom> {
+    pub fn charge(&mut self, bytes: usize) -> Result<(), PoolFull> {
         self.budget.charge(bytes)?;
         self.held_bytes += bytes;
         Ok(())
@@ -299,14 +300,14 @@ impl SegmentPool {
         }
     }
 
-    fn free(&self, chunk: u32) -> u64 {
+    fn free_units(&self, chunk: u32) -> u64 {
         self.chunks[chunk as usize].free
     }
 
     /// Sets a chunk's free units and updates `partial`. Releases the chunk if all units are free.
     fn set_free_units(&mut self, chunk: u32, free: u64) {
-        let before = SegmentClass::largest(std::mem::replace(&mut self.chunks[chunk as usize].free, free));
-        let after = SegmentClass::largest(free);
+        let before = SegmentClass::largest_fitting(std::mem::replace(&mut self.chunks[chunk as usize].free, free));
+        let after = SegmentClass::largest_fitting(free);
         if before != after {
             // A whole chunk (`Kib64`) is in no list: it is either just opened or about to be closed.
             if let Some(chunks) = before.and_then(|class| self.partial.get_mut(class as usize)) {
@@ -314,14 +315,14 @@ impl SegmentPool {
             }
             match after.map(|class| self.partial.get_mut(class as usize)) {
                 Some(Some(chunks)) => drop(chunks.insert(chunk)),
-                Some(None) => self.close_chunk(chunk),
+                Some(None) => self.release_chunk(chunk),
                 None => {}
             }
         }
     }
 
-    fn open_chunk(&mut self) -> Result<u32, NoRoom> {
-        let fresh = u32::try_from(self.chunks.len()).map_err(|_| NoRoom)?;
+    fn allocate_chunk(&mut self) -> Result<u32, PoolFull> {
+        let fresh = u32::try_from(self.chunks.len()).map_err(|_| PoolFull)?;
         self.charge(CHUNK_BYTES)?;
         let bytes = self.cached.pop().unwrap_or_else(|| vec![0; CHUNK_BYTES].into_boxed_slice());
         let chunk = Chunk { bytes, free: u64::MAX };
@@ -333,7 +334,7 @@ impl SegmentPool {
         Ok(fresh)
     }
 
-    fn close_chunk(&mut self, chunk: u32) {
+    fn release_chunk(&mut self, chunk: u32) {
         let bytes = std::mem::take(&mut self.chunks[chunk as usize].bytes);
         if self.cached.len() < CHUNKS_CACHED_MAX {
             self.cached.push(bytes);
@@ -354,7 +355,7 @@ impl SegmentPool {
             assert_eq!(chunk.bytes.is_empty(), self.vacant.contains(&(index as u32)));
             assert_eq!(chunk.bytes.is_empty(), chunk.free == u64::MAX);
             for (class, listed) in SegmentClass::ALL.into_iter().zip(&self.partial) {
-                let largest = SegmentClass::largest(chunk.free) == Some(class);
+                let largest = SegmentClass::largest_fitting(chunk.free) == Some(class);
                 assert_eq!(largest, listed.contains(&(index as u32)));
             }
         }
@@ -373,7 +374,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn classes_cover_what_fits_one_segment() {
+    fn smallest_class_that_holds_the_size_is_chosen() {
         assert_eq!(SegmentClass::smallest_for(0), Some(SegmentClass::Kib1));
         assert_eq!(SegmentClass::smallest_for(1024), Some(SegmentClass::Kib1));
         assert_eq!(SegmentClass::smallest_for(1025), Some(SegmentClass::Kib4));
@@ -389,7 +390,7 @@ mod tests {
             .map(|class| pool.take(class).unwrap())
             .into();
         assert_eq!(budget.used_bytes(), CHUNK_BYTES);
-        assert_eq!(pool.take(SegmentClass::Kib64), Err(NoRoom));
+        assert_eq!(pool.take(SegmentClass::Kib64), Err(PoolFull));
         // The rest of a partly used 16 KiB range is still available.
         allocated.push(pool.take(SegmentClass::Kib4).unwrap());
         pool.check_invariants();
@@ -406,12 +407,12 @@ mod tests {
         let mut first = SegmentPool::new(budget.clone());
         let mut second = SegmentPool::new(budget.clone());
         let allocated: Vec<_> = (0..CHUNKS_CACHED_MAX).map(|_| first.take(SegmentClass::Kib64).unwrap()).collect();
-        assert_eq!(second.take(SegmentClass::Kib1), Err(NoRoom));
+        assert_eq!(second.take(SegmentClass::Kib1), Err(PoolFull));
         allocated.into_iter().for_each(|segment| first.put(segment));
         for _ in 0..CHUNKS_CACHED_MAX {
             drop(second.take(SegmentClass::Kib64).unwrap());
         }
-        assert_eq!(first.charge(1), Err(NoRoom));
+        assert_eq!(first.charge(1), Err(PoolFull));
         drop(second);
         assert_eq!(budget.used_bytes(), 0);
     }

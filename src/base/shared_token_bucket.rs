@@ -19,7 +19,7 @@ impl SharedTokenBucket {
     /// Creates a full bucket of `burst` tokens.
     #[must_use]
     pub fn new(per_second: u64, burst: usize) -> Self {
-        let burst = tokens(burst);
+        let burst = signed_token_count(burst);
         Self { per_second, burst, tokens: AtomicI64::new(burst), refilled: AtomicU64::new(0) }
     }
 
@@ -30,14 +30,14 @@ impl SharedTokenBucket {
 
     /// Returns the number of overdrawn tokens.
     #[must_use]
-    pub fn owed(&self) -> u64 {
+    pub fn debt(&self) -> u64 {
         self.tokens.load(Ordering::Relaxed).min(0).unsigned_abs()
     }
 
     /// Returns when the debt will be at most `owed_max`, if no more tokens are taken. For 0, returns when a token will
     /// be available.
     #[must_use]
-    pub fn owes_less_at(&self, owed_max: u64) -> Deadline {
+    pub fn time_when_debt_within(&self, owed_max: u64) -> Deadline {
         let wanted = if owed_max == 0 { 1 } else { -i64::try_from(owed_max).unwrap_or(i64::MAX) };
         let missing = wanted.saturating_sub(self.tokens.load(Ordering::Relaxed)).max(0).unsigned_abs();
         let wait_ms = missing.saturating_mul(1000).div_ceil(self.per_second.max(1));
@@ -46,7 +46,7 @@ impl SharedTokenBucket {
 
     /// Takes tokens, even if that overdraws the bucket.
     pub fn take(&self, count: usize) {
-        self.tokens.fetch_sub(tokens(count), Ordering::Relaxed);
+        self.tokens.fetch_sub(signed_token_count(count), Ordering::Relaxed);
     }
 
     /// Adds the tokens earned since the last refill by any thread.
@@ -62,7 +62,7 @@ impl SharedTokenBucket {
     }
 }
 
-fn tokens(count: usize) -> i64 {
+fn signed_token_count(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
@@ -75,12 +75,12 @@ mod tests {
         let bucket = SharedTokenBucket::new(1000, 100);
         bucket.take(350);
         bucket.refill(Now(200));
-        assert_eq!(bucket.owed(), 50);
-        assert_eq!((bucket.owes_less_at(20), bucket.owes_less_at(0)), (Deadline(230), Deadline(251)));
+        assert_eq!(bucket.debt(), 50);
+        assert_eq!((bucket.time_when_debt_within(20), bucket.time_when_debt_within(0)), (Deadline(230), Deadline(251)));
         assert!(bucket.is_empty(), "the bucket should still be overdrawn by 50");
         bucket.refill(Now(251));
         assert!(!bucket.is_empty());
-        assert_eq!(bucket.owed(), 0);
+        assert_eq!(bucket.debt(), 0);
         bucket.refill(Now(100_000));
         bucket.take(100);
         assert!(bucket.is_empty(), "the bucket must not fill beyond its burst size");

@@ -95,7 +95,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
     #[must_use]
     pub fn get(&self, key: K) -> Option<&T> {
         let (slot, generation) = key.into();
-        let (chunk, index) = place(slot);
+        let (chunk, index) = chunk_and_offset(slot);
         match self.chunks.get(chunk)?.get(index)? {
             SlabEntry { generation: g, state: SlotState::Live(value) } if *g == generation => Some(value),
             _ => None,
@@ -121,14 +121,14 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
 
     /// Returns the number of slots, including unused ones.
     #[must_use]
-    pub const fn slots(&self) -> u32 {
+    pub const fn slot_count(&self) -> u32 {
         self.slots
     }
 
     /// Returns the key of the value in `slot`, if there is one.
     #[must_use]
-    pub fn in_slot(&self, slot: u32) -> Option<K> {
-        let (chunk, index) = place(slot);
+    pub fn key_in_slot(&self, slot: u32) -> Option<K> {
+        let (chunk, index) = chunk_and_offset(slot);
         let entry = self.chunks.get(chunk)?.get(index)?;
         matches!(entry.state, SlotState::Live(_)).then(|| K::from((slot, entry.generation)))
     }
@@ -139,7 +139,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
     }
 
     fn append(&mut self, entry: SlabEntry<T>) {
-        let (chunk, _) = place(self.slots);
+        let (chunk, _) = chunk_and_offset(self.slots);
         if chunk == self.chunks.len() {
             self.chunks.push(Vec::with_capacity(CHUNK_ENTRIES));
         }
@@ -151,12 +151,12 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
     }
 }
 
-const fn place(slot: u32) -> (usize, usize) {
+const fn chunk_and_offset(slot: u32) -> (usize, usize) {
     (slot as usize / CHUNK_ENTRIES, slot as usize % CHUNK_ENTRIES)
 }
 
 fn entry_mut<T>(chunks: &mut [Vec<SlabEntry<T>>], slot: u32) -> Option<&mut SlabEntry<T>> {
-    let (chunk, index) = place(slot);
+    let (chunk, index) = chunk_and_offset(slot);
     chunks.get_mut(chunk)?.get_mut(index)
 }
 
@@ -187,11 +187,11 @@ mod tests {
 
     use super::*;
 
-    type Plain<T> = Slab<(u32, u32), T>;
+    type TestSlab<T> = Slab<(u32, u32), T>;
 
     #[test]
     fn stale_key_does_not_match_a_reused_slot() {
-        let mut slab = Plain::new();
+        let mut slab = TestSlab::new();
         assert_eq!(slab.insert("first"), (0, 0));
         assert_eq!((slab.remove((0, 0)), slab.remove((0, 0))), (Some("first"), None));
         assert_eq!(slab.insert("second"), (0, 1));
@@ -202,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn keys_out_of_range_miss() {
-        let mut slab = Plain::new();
+    fn out_of_range_key_finds_nothing() {
+        let mut slab = TestSlab::new();
         assert_eq!(slab.get((0, 0)), None);
         slab.insert(7);
         for slot in [1, 1023, 1024, u32::MAX - 1, u32::MAX] {
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn slot_with_exhausted_generations_is_never_reused() {
-        let mut slab = Plain::new();
+        let mut slab = TestSlab::new();
         slab.insert(());
         slab.chunks[0][0].generation = u32::MAX;
         assert_eq!(slab.remove((0, u32::MAX)), Some(()));
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn entries_stay_where_they_are_while_the_slab_grows() {
-        let mut slab = Plain::new();
+        let mut slab = TestSlab::new();
         let first = slab.insert(0_u64);
         let address = std::ptr::from_ref(slab.get(first).unwrap());
         let keys: Vec<_> = (1..5_000).map(|n| slab.insert(n)).collect();
@@ -239,7 +239,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_map_of_keys_that_never_repeat(steps in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 0..400)) {
-            let (mut slab, mut model, mut past) = (Plain::new(), BTreeMap::new(), Vec::new());
+            let (mut slab, mut model, mut past) = (TestSlab::new(), BTreeMap::new(), Vec::new());
             for (n, (insert, pick)) in steps.into_iter().enumerate() {
                 if insert || past.is_empty() {
                     let key = slab.insert(n);

@@ -46,10 +46,10 @@ pub(crate) fn read(file: impl Read, bytes_max: u64) -> io::Result<String> {
 /// preserved.
 pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
     let text = match Encoding::detect(bytes) {
-        Encoding::Utf8 => utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
-        Encoding::Utf16Le => utf16(bytes, u16::from_le_bytes)?,
-        Encoding::Utf16Be => utf16(bytes, u16::from_be_bytes)?,
-        Encoding::Utf32 => return Err(undecodable("the UTF-32 encoding is not supported")),
+        Encoding::Utf8 => decode_utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
+        Encoding::Utf16Le => decode_utf16(bytes, u16::from_le_bytes)?,
+        Encoding::Utf16Be => decode_utf16(bytes, u16::from_be_bytes)?,
+        Encoding::Utf32 => return Err(decode_error("the UTF-32 encoding is not supported")),
     };
     Ok(text.trim_start_matches('\u{feff}').trim_end().replace("\r\n", "\n").replace('\r', "\n"))
 }
@@ -59,22 +59,22 @@ pub(crate) fn trim(value: &str) -> &str {
     value.trim_start_matches('\u{feff}').trim()
 }
 
-fn utf8(bytes: &[u8]) -> io::Result<String> {
+fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
     str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
         let line = bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count() + 1;
-        undecodable(&format!("line {line} is not valid UTF-8"))
+        decode_error(&format!("line {line} is not valid UTF-8"))
     })
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, rest) = bytes.as_chunks();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
     text.ok()
         .filter(|_| rest.is_empty())
-        .ok_or_else(|| undecodable("the text has a UTF-16 byte order mark but is not valid UTF-16"))
+        .ok_or_else(|| decode_error("the text has a UTF-16 byte order mark but is not valid UTF-16"))
 }
 
-fn undecodable(reason: &str) -> io::Error {
+fn decode_error(reason: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("{reason}; save the file as UTF-8"))
 }
 

@@ -70,7 +70,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
     /// Adds a timer. A deadline at or before the present tick expires in the next [`Self::advance`].
     pub fn insert(&mut self, deadline: Deadline, key: K) {
         self.len += 1;
-        self.place(TimerEntry { tick: deadline.0.div_ceil(TICK_MS).min(TICK_LAST), key });
+        self.insert_entry(TimerEntry { tick: deadline.0.div_ceil(TICK_MS).min(TICK_LAST), key });
     }
 
     /// Appends the keys that have expired by `now` to `due`: first those that were already due when inserted, then the
@@ -81,7 +81,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         let now = (now.0 / TICK_MS).min(TICK_LAST);
         while let Some(next) = self.next_slot().filter(|next| next.begins <= now) {
             self.present = next.begins;
-            self.expire(&next);
+            self.expire_slot(&next);
             due.append(&mut self.due);
         }
         self.present = self.present.max(now);
@@ -103,14 +103,14 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         self.len
     }
 
-    fn place(&mut self, entry: TimerEntry<K>) {
+    fn insert_entry(&mut self, entry: TimerEntry<K>) {
         if entry.tick <= self.present {
             self.due.push(entry.key);
             return;
         }
         let highest_differing_bit = (entry.tick ^ self.present).ilog2();
         let level = (highest_differing_bit / DIGIT_BITS) as usize;
-        let slot = digit(entry.tick, level);
+        let slot = slot_at_level(entry.tick, level);
         if let Some(level) = self.levels.get_mut(level)
             && let Some(entries) = level.slots.get_mut(slot)
         {
@@ -130,12 +130,12 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
     }
 
     /// Empties the slot that begins at the present tick. Its entries expire or move to lower levels.
-    fn expire(&mut self, next: &NextSlot) {
+    fn expire_slot(&mut self, next: &NextSlot) {
         let Some(level) = self.levels.get_mut(next.level) else { return };
         level.occupied &= !(1 << next.slot);
         let mut entries = level.slots.get_mut(next.slot).map(std::mem::take).unwrap_or_default();
         for entry in entries.drain(..) {
-            self.place(entry);
+            self.insert_entry(entry);
         }
         entries.shrink_to(SLOT_ENTRIES_KEPT);
         if let Some(slot) = self.levels.get_mut(next.level).and_then(|level| level.slots.get_mut(next.slot)) {
@@ -145,7 +145,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
     }
 }
 
-const fn digit(tick: u64, level: usize) -> usize {
+const fn slot_at_level(tick: u64, level: usize) -> usize {
     (tick >> (DIGIT_BITS * level as u32)) as usize % SLOTS
 }
 
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn never_early_and_less_than_a_tick_late() {
+    fn timers_expire_never_early_and_less_than_a_tick_late() {
         for deadline in [1, 7, 8, 9, 511, 512, 513, 4_096, 32_768, 90_000, HOUR, 25 * HOUR, 400 * 24 * HOUR] {
             let mut wheel = Wheel::new();
             wheel.insert(Deadline(deadline), deadline);
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn deadlines_round_up_to_the_chosen_tick() {
-        fn check<const TICK_MS: u64>() {
+        fn assert_rounds_up_to_tick<const TICK_MS: u64>() {
             for deadline in [1_000, 1_001, 2_000, 90_001] {
                 let mut wheel = TimerWheel::<u64, TICK_MS>::new();
                 wheel.insert(Deadline(deadline), deadline);
@@ -191,9 +191,9 @@ mod tests {
                 assert_eq!((advance(&mut wheel, tick - 1), advance(&mut wheel, tick)), (vec![], vec![deadline]));
             }
         }
-        check::<1>();
-        check::<50>();
-        check::<1_000>();
+        assert_rounds_up_to_tick::<1>();
+        assert_rounds_up_to_tick::<50>();
+        assert_rounds_up_to_tick::<1_000>();
     }
 
     #[test]
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_time_is_ignored() {
+    fn advancing_to_an_earlier_time_is_ignored() {
         let mut wheel = Wheel::new();
         advance(&mut wheel, 10_000);
         wheel.insert(Deadline(20_000), 1);
@@ -269,7 +269,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_a_list_of_deadlines(steps in prop::collection::vec((0_u32..40, any::<u64>(), 0_u32..36, any::<u64>()), 1..200)) {
+        fn wheel_behaves_like_a_list_of_deadlines(steps in prop::collection::vec((0_u32..40, any::<u64>(), 0_u32..36, any::<u64>()), 1..200)) {
             let (mut wheel, mut model, mut now, mut key) = (Wheel::new(), Vec::<(u64, u64)>::new(), 0_u64, 0_u64);
             for (ahead_bits, ahead, step_bits, step) in steps {
                 let deadline = now.saturating_sub(20) + ahead % (1 << ahead_bits);

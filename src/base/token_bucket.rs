@@ -38,7 +38,7 @@ impl TokenBucket {
 
     /// Takes tokens, even if that overdraws the bucket.
     pub fn take(&mut self, count: u32, rate: TokenRate, now: Now) {
-        self.full_at = self.full_at.max(rate.earned(now)) + u64::from(count) * PARTS;
+        self.full_at = self.full_at.max(rate.total_refill_at(now)) + u64::from(count) * PARTS;
     }
 
     /// Takes one token. Returns false if there is none.
@@ -52,19 +52,19 @@ impl TokenBucket {
 
     /// Returns when a token will be available, if no more are taken.
     #[must_use]
-    pub fn has_one_at(self, rate: TokenRate) -> Deadline {
+    pub fn next_token_at(self, rate: TokenRate) -> Deadline {
         Deadline(self.full_at.saturating_sub(rate.max_deficit()).div_ceil(u64::from(rate.per_second)))
     }
 
     /// Returns the parts that the bucket lacks to be full.
     fn deficit(self, rate: TokenRate, now: Now) -> u64 {
-        self.full_at.saturating_sub(rate.earned(now))
+        self.full_at.saturating_sub(rate.total_refill_at(now))
     }
 }
 
 impl TokenRate {
     /// Returns the parts earned since time 0.
-    fn earned(self, now: Now) -> u64 {
+    fn total_refill_at(self, now: Now) -> u64 {
         now.0.saturating_mul(self.per_second.into())
     }
 
@@ -104,7 +104,7 @@ mod tests {
         let mut bucket = TokenBucket::default();
         assert!(bucket.is_full(RATE, Now(0)));
         bucket.take(300 + 149, RATE, Now(0));
-        assert_eq!(bucket.has_one_at(RATE), Deadline(1000));
+        assert_eq!(bucket.next_token_at(RATE), Deadline(1000));
         assert!(bucket.is_empty(RATE, Now(999)) && !bucket.is_empty(RATE, Now(1000)));
         assert!(!bucket.is_full(RATE, Now(2993)) && bucket.is_full(RATE, Now(2994)));
     }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use super::record::ConnKey;
 use crate::base::aged_map::AgedMap;
 use crate::limits::LISTED_NAME_BYTES_MAX;
-use crate::relay::error::Code;
+use crate::relay::error::ErrorCode;
 use crate::relay::frames::message;
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::claim::Control;
+use crate::relay::mail::claim::ControlCapabilities;
 use crate::relay::mail::cluster::{ClaimDetails, RosterQuery};
-use crate::relay::mail::share::Sizes;
+use crate::relay::mail::list_size_limit::SizeHistogram;
 use crate::relay::owner::commands::choose_target;
 use crate::wire::json::{self, Value};
 
@@ -32,12 +32,15 @@ struct HeldClaims {
 
 impl HeldClaims {
     /// Returns the sessions that the client may see, oldest claim first.
-    fn visible<'a>(&'a self, query: &'a RosterQuery) -> impl Iterator<Item = &'a str> {
-        self.sessions.ages_from(0).map(|(_, name)| name).filter(|name| (query.filter)(name, self.agent.as_deref()))
+    fn visible_sessions<'a>(&'a self, query: &'a RosterQuery) -> impl Iterator<Item = &'a str> {
+        self.sessions
+            .iter_by_age_from(0)
+            .map(|(_, name)| name)
+            .filter(|name| (query.filter)(name, self.agent.as_deref()))
     }
 
     /// Returns the text of a roster entry after the session's name.
-    fn entry_end(&self) -> String {
+    fn roster_entry_suffix(&self) -> String {
         let members = self.details.members.strip_prefix('{').filter(|members| members.trim_start() != "}");
         members.map_or_else(|| "}".to_owned(), |members| format!(",{members}"))
     }
@@ -46,7 +49,7 @@ impl HeldClaims {
 /// Holders by a name. No set is empty.
 type HolderIndex = BTreeMap<Arc<str>, BTreeSet<ClaimHolder>>;
 
-fn unlist(index: &mut HolderIndex, name: &str, holder: ClaimHolder) {
+fn remove_from_index(index: &mut HolderIndex, name: &str, holder: ClaimHolder) {
     if index.get_mut(name).is_some_and(|holders| holders.remove(&holder) && holders.is_empty()) {
         index.remove(name);
     }
@@ -63,7 +66,7 @@ pub(super) struct ClaimTable {
 impl ClaimTable {
     /// Adds a claim. Repeating one changes nothing, except that publishing turns a restored claim into a regular one.
     /// Returns whether anything changed.
-    pub(super) fn begin(
+    pub(super) fn add_claim(
         &mut self,
         holder: ClaimHolder,
         session: &str,
@@ -92,23 +95,23 @@ impl ClaimTable {
     }
 
     /// Ends a claim. If it existed and can be restored, returns its client.
-    pub(super) fn end(&mut self, holder: ClaimHolder, session: &str) -> Option<ClientTag> {
-        unlist(&mut self.by_session, session, holder);
+    pub(super) fn end_claim(&mut self, holder: ClaimHolder, session: &str) -> Option<ClientTag> {
+        remove_from_index(&mut self.by_session, session, holder);
         let held = self.by_holder.get_mut(&holder)?;
         held.sessions.remove(session)?;
         let client = held.details.client.clone();
         if held.sessions.is_empty() {
             self.by_holder.remove(&holder);
-            client.iter().for_each(|client| unlist(&mut self.by_client, client.key(), holder));
+            client.iter().for_each(|client| remove_from_index(&mut self.by_client, client.key(), holder));
         }
         client
     }
 
     /// Ends every claim on one relay. Calls `lapse` for each connection whose claims can be restored.
-    pub(super) fn end_relay(&mut self, instance: u64, mut lapse: impl FnMut(&ClientTag, &[&str])) {
+    pub(super) fn end_relay_claims(&mut self, instance: u64, mut lapse: impl FnMut(&ClientTag, &[&str])) {
         self.by_holder.retain(|holder, held| {
             if let Some(client) = held.details.client.as_ref().filter(|_| holder.0 == instance) {
-                lapse(client, &held.sessions.ages_from(0).map(|(_, session)| session).collect::<Vec<_>>());
+                lapse(client, &held.sessions.iter_by_age_from(0).map(|(_, session)| session).collect::<Vec<_>>());
             }
             holder.0 != instance
         });
@@ -121,7 +124,7 @@ impl ClaimTable {
     }
 
     /// Returns the connections of one relay that claim a session.
-    pub(super) fn holders_on(&self, instance: u64, session: &str) -> impl Iterator<Item = ClaimHolder> {
+    pub(super) fn holders_on_relay(&self, instance: u64, session: &str) -> impl Iterator<Item = ClaimHolder> {
         let from = self.by_session.get(session).into_iter().flat_map(move |all| all.range((instance, ConnKey::MIN)..));
         from.copied().take_while(move |holder| holder.0 == instance)
     }
@@ -130,21 +133,21 @@ impl ClaimTable {
     pub(super) fn is_contested(&self, holder: ClaimHolder, session: Option<&str>) -> bool {
         let has_rival = |session: &str| {
             let mut others = self.by_session.get(session).into_iter().flatten().filter(|other| **other != holder);
-            self.is_regular(holder, session) && others.any(|other| self.is_regular(*other, session))
+            self.has_regular_claim(holder, session) && others.any(|other| self.has_regular_claim(*other, session))
         };
         let Some(held) = self.by_holder.get(&holder) else { return false };
         match session {
             Some(session) => has_rival(session),
-            None => held.sessions.ages_from(0).any(|(_, session)| has_rival(session)),
+            None => held.sessions.iter_by_age_from(0).any(|(_, session)| has_rival(session)),
         }
     }
 
-    fn is_regular(&self, holder: ClaimHolder, session: &str) -> bool {
+    fn has_regular_claim(&self, holder: ClaimHolder, session: &str) -> bool {
         self.by_holder.get(&holder).is_some_and(|held| held.sessions.get(session) == Some(&false))
     }
 
     /// Returns the connections of a client that have claims.
-    pub(super) fn holders_of(&self, client: &ClientTag) -> impl Iterator<Item = ClaimHolder> {
+    pub(super) fn holders_for_client(&self, client: &ClientTag) -> impl Iterator<Item = ClaimHolder> {
         self.by_client.get(client.key()).into_iter().flatten().copied()
     }
 
@@ -155,47 +158,48 @@ impl ClaimTable {
             holders.filter_map(|holder| Some((*holder, self.by_holder.get(holder)?)))
         };
         let mut regular = all().filter(move |(_, held)| held.sessions.get(session) == Some(&false)).peekable();
-        let newest = || all().max_by_key(|(_, held)| held.details.client.as_ref().map(ClientTag::since_ms));
+        let newest = || all().max_by_key(|(_, held)| held.details.client.as_ref().map(ClientTag::connected_at_ms));
         let restored = if regular.peek().is_none() { newest() } else { None };
         regular.chain(restored).map(|(holder, _)| holder)
     }
 
     /// Returns the client of a session's first claimant, if its claim can be restored.
-    pub(super) fn client_of(&self, session: &str) -> Option<&ClientTag> {
+    pub(super) fn claiming_client(&self, session: &str) -> Option<&ClientTag> {
         self.by_holder.get(&self.holders(session).next()?)?.details.client.as_ref()
     }
 
     /// Returns the error that a command of the type `kind` would get in a session.
-    pub(super) fn refusal(&self, session: &str, kind: &str) -> Option<Code> {
+    pub(super) fn routing_error(&self, session: &str, kind: &str) -> Option<ErrorCode> {
         let accepts = |held: &&HeldClaims| {
-            let declared = json::value_at(&held.details.members, 0).and_then(|members| members.present("control"));
-            Control::new(declared.map(|control| control.text)).accepts(kind)
+            let declared =
+                json::value_at(&held.details.members, 0).and_then(|members| members.non_null_member("control"));
+            ControlCapabilities::new(declared.map(|control| control.text)).accepts(kind)
         };
         let claimants = self.holders(session).filter_map(|holder| self.by_holder.get(&holder));
         choose_target(claimants, accepts).err().map(|(code, _)| code)
     }
 
     /// Returns each claim's connection, session and details, and whether it is a restored one.
-    pub(super) fn all(&self) -> impl Iterator<Item = (ConnKey, &str, &ClaimDetails, bool)> {
+    pub(super) fn all_claims(&self) -> impl Iterator<Item = (ConnKey, &str, &ClaimDetails, bool)> {
         self.by_holder.iter().flat_map(|(holder, held)| {
-            let sessions = held.sessions.ages_from(0).map(|(_, session)| session);
+            let sessions = held.sessions.iter_by_age_from(0).map(|(_, session)| session);
             sessions.map(|session| (holder.1, session, &held.details, held.sessions.get(session) == Some(&true)))
         })
     }
 
     /// Builds the `roster` frame. If it would be too large, each connection gets an equal share, as on a lone relay.
     pub(super) fn roster(&self, query: &RosterQuery) -> Vec<u8> {
-        let mut sizes = Sizes::default();
+        let mut sizes = SizeHistogram::default();
         for held in self.by_holder.values() {
             let fixed = ENTRY_START.len() + held.details.members.len().max(1);
-            let listed = held.visible(query).filter(|name| name.len() <= LISTED_NAME_BYTES_MAX);
+            let listed = held.visible_sessions(query).filter(|name| name.len() <= LISTED_NAME_BYTES_MAX);
             sizes.add(listed.map(|name| fixed + json::quoted(name).len()).sum());
         }
-        let share = sizes.share(query.bytes_max);
+        let share = sizes.per_connection_limit(query.bytes_max);
         let (mut entries, mut truncated) = (Vec::new(), false);
         for held in self.by_holder.values() {
-            let (limit, end) = (entries.len() + share, held.entry_end());
-            for name in held.visible(query) {
+            let (limit, end) = (entries.len() + share, held.roster_entry_suffix());
+            for name in held.visible_sessions(query) {
                 if name.len() > LISTED_NAME_BYTES_MAX {
                     truncated = true;
                     continue;
@@ -211,6 +215,6 @@ impl ClaimTable {
                 }
             }
         }
-        message::roster(&query.id, entries.get(1..).unwrap_or_default(), truncated)
+        message::encode_roster(&query.id, entries.get(1..).unwrap_or_default(), truncated)
     }
 }

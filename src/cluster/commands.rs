@@ -19,12 +19,12 @@ use super::record::{ClusterNote, ConnKey, RecordTopic};
 use super::writer::StreamWriter;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CommandOutcome;
-use crate::relay::error::Code;
+use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event};
 use crate::relay::frames::message;
 use crate::relay::mail::Command;
 use crate::relay::mail::claim::PROBED_CLAIMANTS_MAX;
-use crate::relay::mail::cluster::{ClusterMail, CommandId, HandoverResult};
+use crate::relay::mail::cluster::{ClusterMail, CommandDeliveryResult, CommandId};
 use crate::relay::owner::commands::{NO_CLAIMANT, NOT_ACCEPTED, SEVERAL_CLAIMANTS, TARGET_GONE};
 
 /// How long an offer stays valid.
@@ -78,11 +78,11 @@ impl CommandRouter {
         Self { context, outgoing: BTreeMap::new(), incoming: HashMap::new(), number: 0, stream_ms: 0 }
     }
 
-    pub(super) fn advance(&mut self, time_ms: u64) {
+    pub(super) fn advance_stream_time(&mut self, time_ms: u64) {
         self.stream_ms = self.stream_ms.max(time_ms);
     }
 
-    pub(super) const fn stream_ms(&self) -> u64 {
+    pub(super) const fn stream_time_ms(&self) -> u64 {
         self.stream_ms
     }
 
@@ -105,18 +105,18 @@ impl CommandRouter {
         let event = outgoing.command.batch.event(0);
         let holders: Vec<_> = claims.holders(event.session().unwrap_or_default()).take(PROBED_CLAIMANTS_MAX).collect();
         match holders[..] {
-            [] => self.answer(number, Err((Code::NoRoute, NO_CLAIMANT))),
+            [] => self.reply_to_sender(number, Err((ErrorCode::NoRoute, NO_CLAIMANT))),
             [(to, conn)] => {
                 let expires_ms = self.stream_ms + OFFER_MS;
-                writer.note(
-                    topic_of(&event),
+                writer.queue_note(
+                    command_topic(&event),
                     &ClusterNote::Offer { number, to, conn, expires_ms },
                     Some(event.raw_text().into()),
                 );
                 (outgoing.since, outgoing.stage) = (Instant::now(), SendStage::Offered { expires_ms });
             }
             _ => {
-                self.answer(number, Err((Code::Ambiguous, SEVERAL_CLAIMANTS)));
+                self.reply_to_sender(number, Err((ErrorCode::Ambiguous, SEVERAL_CLAIMANTS)));
                 return holders;
             }
         }
@@ -141,10 +141,10 @@ impl CommandRouter {
             command,
             IncomingCommand { conn, expires_ms, taking_since: Some(Instant::now()), batch: Some(batch) },
         );
-        writer.note(topic_of(&event), &ClusterNote::Take { command }, None);
+        writer.queue_note(command_topic(&event), &ClusterNote::Take { command }, None);
     }
 
-    pub(super) fn on_take<T>(&mut self, command: CommandId, writer: &mut StreamWriter<T>) {
+    pub(super) fn on_command_taken<T>(&mut self, command: CommandId, writer: &mut StreamWriter<T>) {
         if command.0 == self.context.instance
             && let Some(outgoing) = self.outgoing.get_mut(&command.1)
             && matches!(outgoing.stage, SendStage::Offered { expires_ms } if self.stream_ms <= expires_ms)
@@ -157,28 +157,37 @@ impl CommandRouter {
             let (core, conn) = incoming.conn.parts();
             self.context.post(core, ClusterMail::Handover(command, conn, batch.clone()));
         } else {
-            self.settle(command, HandoverResult::Expired, writer);
+            self.report_outcome(command, CommandDeliveryResult::Expired, writer);
         }
     }
 
     /// Reports the outcome of a command that was offered to this relay.
-    pub(super) fn settle<T>(&mut self, command: CommandId, result: HandoverResult, writer: &mut StreamWriter<T>) {
+    pub(super) fn report_outcome<T>(
+        &mut self,
+        command: CommandId,
+        result: CommandDeliveryResult,
+        writer: &mut StreamWriter<T>,
+    ) {
         let Some(incoming) = self.incoming.get_mut(&command) else { return };
         let Some(batch) = incoming.batch.take() else { return };
         let event = batch.event(0);
-        let attachment = (result == HandoverResult::Delivered).then(|| event.raw_text().into());
-        writer.note(topic_of(&event), &ClusterNote::Settled { command, conn: incoming.conn, result }, attachment);
+        let attachment = (result == CommandDeliveryResult::Delivered).then(|| event.raw_text().into());
+        writer.queue_note(
+            command_topic(&event),
+            &ClusterNote::Settled { command, conn: incoming.conn, result },
+            attachment,
+        );
     }
 
-    pub(super) fn on_settled(&mut self, (sender, number): CommandId, result: HandoverResult) {
+    pub(super) fn on_outcome(&mut self, (sender, number): CommandId, result: CommandDeliveryResult) {
         let result = match result {
             _ if sender != self.context.instance => return,
-            HandoverResult::Delivered => Ok(()),
-            HandoverResult::Unsupported => Err((Code::Unsupported, NOT_ACCEPTED)),
-            HandoverResult::Disconnected => Err((Code::NoRoute, TARGET_GONE)),
-            HandoverResult::Expired => Err((Code::NoRoute, EXPIRED)),
+            CommandDeliveryResult::Delivered => Ok(()),
+            CommandDeliveryResult::Unsupported => Err((ErrorCode::Unsupported, NOT_ACCEPTED)),
+            CommandDeliveryResult::Disconnected => Err((ErrorCode::NoRoute, TARGET_GONE)),
+            CommandDeliveryResult::Expired => Err((ErrorCode::NoRoute, EXPIRED)),
         };
-        self.answer(number, result);
+        self.reply_to_sender(number, result);
     }
 
     /// Handles a gap in the stream, which may have hidden the take of any offer.
@@ -200,24 +209,25 @@ impl CommandRouter {
             SendStage::Offered { .. } | SendStage::Taken => Some((number, UNKNOWN)),
         });
         for (number, detail) in overdue.collect::<Vec<_>>() {
-            self.answer(number, Err((Code::NoRoute, detail)));
+            self.reply_to_sender(number, Err((ErrorCode::NoRoute, detail)));
         }
     }
 
-    pub(super) fn answer(&mut self, number: u64, result: Result<(), (Code, &str)>) {
+    pub(super) fn reply_to_sender(&mut self, number: u64, result: Result<(), (ErrorCode, &str)>) {
         let Some(OutgoingCommand { core, command, .. }) = self.outgoing.remove(&number) else { return };
         self.context.metrics.commands.increment(match result {
             Ok(()) => CommandOutcome::Routed,
-            Err((Code::Ambiguous, _)) => CommandOutcome::Ambiguous,
-            Err((Code::Unsupported, _)) => CommandOutcome::Unsupported,
+            Err((ErrorCode::Ambiguous, _)) => CommandOutcome::Ambiguous,
+            Err((ErrorCode::Unsupported, _)) => CommandOutcome::Unsupported,
             Err(_) => CommandOutcome::NoRoute,
         });
-        let error =
-            result.err().map(|(code, detail)| message::event_error(Some(command.batch.event(0).id()), code, detail));
+        let error = result
+            .err()
+            .map(|(code, detail)| message::encode_event_error(Some(command.batch.event(0).id()), code, detail));
         self.context.post(core, ClusterMail::Answer(command.sender, error));
     }
 }
 
-fn topic_of(command: &Event<'_>) -> RecordTopic {
-    RecordTopic::session(command.session().unwrap_or_default())
+fn command_topic(command: &Event<'_>) -> RecordTopic {
+    RecordTopic::for_session(command.session().unwrap_or_default())
 }

@@ -42,7 +42,7 @@ struct SeenRecords {
 
 impl SeenRecords {
     /// Returns whether a number in `from..until` should have been read, but was not.
-    fn lacks(&self, from: u64, until: u64) -> bool {
+    fn is_missing_any(&self, from: u64, until: u64) -> bool {
         let Some(expected) = self.expected_from else { return false };
         (from.max(expected).max(self.floor)..until).any(|number| !self.numbers.contains(&number))
     }
@@ -58,7 +58,7 @@ pub(super) struct ContinuityCheck {
 
 impl ContinuityCheck {
     /// Returns the records that the next record of `topic` must link to.
-    pub(super) fn newest(&self, topic: RecordTopic) -> &[RecordLink] {
+    pub(super) fn newest_links(&self, topic: RecordTopic) -> &[RecordLink] {
         self.recent.get(&topic).or_else(|| self.older.get(&topic)).map_or(&[], Vec::as_slice)
     }
 
@@ -69,7 +69,8 @@ impl ContinuityCheck {
         topic: Option<RecordTopic>,
         sequence: u64,
     ) -> RecordOrder {
-        let lacks = |instance, from, until| self.writers.get(&instance).is_some_and(|seen| seen.lacks(from, until));
+        let lacks =
+            |instance, from, until| self.writers.get(&instance).is_some_and(|seen| seen.is_missing_any(from, until));
         if lacks(record.instance, 0, record.floor)
             || record.links().any(|link| lacks(link.instance, link.number, link.number.saturating_add(1)))
         {

@@ -64,7 +64,7 @@ impl StreamOrigin {
         (self.id.load(Ordering::Relaxed), self.lost_until.load(Ordering::Relaxed))
     }
 
-    fn identify(&self, name: &str, created_nanos: i128) {
+    fn set_identity(&self, name: &str, created_nanos: i128) {
         let digest = Sha256::new().chain_update(name).chain_update(created_nanos.to_be_bytes()).finalize();
         let id = u64::from_be_bytes(std::array::from_fn(|at| digest[at]));
         if self.id.swap(id, Ordering::Relaxed) != id {
@@ -87,7 +87,7 @@ struct StreamFollower {
 }
 
 /// Sends the stream's records to `events` until that channel closes.
-pub(super) async fn follow(context: Arc<ClusterContext>, events: Sender<FeedEvent>) {
+pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<FeedEvent>) {
     let read_ahead = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
     let mut follower =
         StreamFollower { context, events, last: None, refill_from: 0, purge_seen: None, regressions: 0, read_ahead };
@@ -109,14 +109,18 @@ pub(super) async fn follow(context: Arc<ClusterContext>, events: Sender<FeedEven
 impl StreamFollower {
     /// Reads with one consumer until it fails or the stream turns out to be a different one.
     async fn read(&mut self) -> Result<(), String> {
-        let info = self.context.stream.ensure().await?;
+        let info = self.context.stream.ensure_exists().await?;
         let state = info.state;
         let created = info.created.unix_timestamp_nanos();
-        let identify = |context: &ClusterContext| context.origin.identify(&info.config.name, created);
+        let identify = |context: &ClusterContext| context.origin.set_identity(&info.config.name, created);
         let start = match self.last {
             Some((sequence, _)) if sequence > state.last_sequence => {
                 self.regressions += 1;
-                return if self.regressions < REGRESSIONS_MAX { Ok(()) } else { self.report(FeedEvent::Rewind).await };
+                return if self.regressions < REGRESSIONS_MAX {
+                    Ok(())
+                } else {
+                    self.report_gap_or_rewind(FeedEvent::Rewind).await
+                };
             }
             Some((sequence, _)) => sequence,
             None => {
@@ -139,13 +143,13 @@ impl StreamFollower {
             match self.last {
                 // A replica that is still catching up starts earlier than requested.
                 Some(last) if this.0 < last.0 || this == last => continue,
-                Some(last) if this.0 == last.0 => return self.report(FeedEvent::Rewind).await,
+                Some(last) if this.0 == last.0 => return self.report_gap_or_rewind(FeedEvent::Rewind).await,
                 Some(last) if this.0 > last.0 + 1 && last.0 >= self.refill_from => {
                     let is_interior = self.context.stream.first_sequence().await? <= last.0;
                     let kind = if is_interior { GapKind::Interior } else { GapKind::Restart };
                     // The stream may be a new one that has already discarded the record to compare with.
                     identify(&self.context);
-                    self.report(FeedEvent::Gap(kind)).await?;
+                    self.report_gap_or_rewind(FeedEvent::Gap(kind)).await?;
                 }
                 Some(last) if this.0 > last.0 + 1 => {
                     identify(&self.context);
@@ -177,7 +181,7 @@ impl StreamFollower {
         Ok(has_expired)
     }
 
-    async fn report(&mut self, event: FeedEvent) -> Result<(), String> {
+    async fn report_gap_or_rewind(&mut self, event: FeedEvent) -> Result<(), String> {
         if let Some((sequence, _)) = self.last.take() {
             self.context.origin.lost_until.fetch_max(sequence + 1, Ordering::Relaxed);
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::base::excerpt::excerpt;
-use crate::ops::vitals::MemberStatus;
+use crate::ops::health::MemberStatus;
 
 /// A relay is declared gone after more than this many heartbeats without a record from it.
 const SILENT_BEATS_MAX: u32 = 6;
@@ -30,12 +30,12 @@ impl MemberTable {
         self.members.entry(instance).or_default().silent_beats = 0;
     }
 
-    pub(super) fn on_beat(&mut self, instance: u64, id: &str, lag_ms: u64) {
+    pub(super) fn on_heartbeat(&mut self, instance: u64, id: &str, lag_ms: u64) {
         let member = self.members.entry(instance).or_default();
         (member.id, member.lag_ms) = (excerpt(id), lag_ms);
     }
 
-    pub(super) fn on_announced(&mut self, instance: u64) {
+    pub(super) fn on_claims_announced(&mut self, instance: u64) {
         self.members.entry(instance).or_default().has_announced = true;
     }
 
@@ -48,7 +48,7 @@ impl MemberTable {
     }
 
     /// Counts one of this relay's heartbeats. Returns the members that have been silent for too long.
-    pub(super) fn count_silence(&mut self) -> impl Iterator<Item = (u64, &str)> {
+    pub(super) fn count_missed_heartbeats(&mut self) -> impl Iterator<Item = (u64, &str)> {
         self.members.iter_mut().filter_map(|(instance, member)| {
             member.silent_beats += 1;
             (member.silent_beats > SILENT_BEATS_MAX).then_some((*instance, member.id.as_str()))

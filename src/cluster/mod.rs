@@ -7,7 +7,7 @@
 //! events.
 //!
 //! This module runs on one dedicated thread with a Tokio runtime. The relay's event loops talk to the cluster thread
-//! through `relay/exchange/cluster.rs`.
+//! through `relay/mail_dispatch/cluster.rs`.
 //!
 //! - `record` defines the record format, and `nats` connects to NATS and manages the stream.
 //! - `writer` appends records, `feed` reads them, and `continuity` finds missing and repeated ones.
@@ -20,8 +20,8 @@ mod archive;
 mod claims;
 mod commands;
 mod continuity;
+mod cursor_issuers;
 mod feed;
-mod issuers;
 mod members;
 mod nats;
 mod node;
@@ -38,12 +38,12 @@ use tokio::time::sleep;
 use crate::engine::service::CoreId;
 use crate::engine::spawn;
 use crate::ops::config::ClusterSettings;
+use crate::ops::health::{ClusterStatus, RelayHealth};
 use crate::ops::metrics::CoreMetrics;
-use crate::ops::vitals::{ClusterStatus, Vitals};
-use crate::relay::exchange::cluster::attach;
 use crate::relay::mail::RelayMail;
-use crate::relay::mail::cluster::{ByteCount, ClusterLink, ClusterRequest};
+use crate::relay::mail::cluster::{ClusterLink, ClusterRequest, SharedByteCount};
 use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail_dispatch::cluster::attach_to_cluster;
 use crate::relay::{Relay, Shared};
 use archive::catalog::StreamCatalog;
 use nats::{NatsLogin, NatsStream, OpenFailure};
@@ -74,7 +74,7 @@ struct ClusterContext {
     link: Arc<ClusterLink>,
     post: PostToCore,
     metrics: Arc<CoreMetrics>,
-    vitals: Arc<Vitals>,
+    vitals: Arc<RelayHealth>,
 }
 
 impl ClusterContext {
@@ -107,7 +107,7 @@ impl ClusterThread {
         relays: &mut [Relay],
         post: PostToCore,
         metrics: Arc<CoreMetrics>,
-        vitals: Arc<Vitals>,
+        vitals: Arc<RelayHealth>,
         stop_requested: &AtomicBool,
     ) -> Result<Self, String> {
         vitals.set_cluster(ClusterStatus::default());
@@ -120,7 +120,7 @@ impl ClusterThread {
         let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
         let link = Arc::new(ClusterLink {
             send: Box::new(move |core, request| drop(sender.send((core, request)))),
-            queued: ByteCount::default(),
+            queued: SharedByteCount::default(),
             queued_bytes_max: publish_bytes,
             event_bytes_max: AtomicUsize::new(stream.as_ref().map_or(usize::MAX, NatsStream::event_bytes_max)),
             oversized_posts: Mutex::default(),
@@ -128,7 +128,7 @@ impl ClusterThread {
             is_ready: AtomicBool::new(false),
             disordered: AtomicU64::new(0),
         });
-        let shared = attach(relays, &link).ok_or("the relay has no event-loop threads")?;
+        let shared = attach_to_cluster(relays, &link).ok_or("the relay has no event-loop threads")?;
         let ((refilling, refilled), (alive, ended)) = (mpsc::channel(), mpsc::channel());
         let (refilled, own_link) = (stream.is_some().then_some(refilled), Arc::clone(&link));
         let serve = async move {
@@ -150,7 +150,7 @@ impl ClusterThread {
                 vitals,
             });
             let limits = Arc::clone(&context);
-            tokio::spawn(async move { limits.stream.follow_limits(&limits.settings, &login).await });
+            tokio::spawn(async move { limits.stream.track_payload_limit(&limits.settings, &login).await });
             ClusterNode::run(context, requests, refilling).await;
         };
         let (stop, stopped) = oneshot::channel();

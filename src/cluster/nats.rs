@@ -1,7 +1,7 @@
 //! The connection to NATS and the operations on the stream. Errors are worded for the operator.
 
 mod login;
-mod payload;
+mod payload_limit;
 mod setup;
 
 use std::fmt::Display;
@@ -17,7 +17,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::{sleep, timeout};
 
 pub(super) use self::login::NatsLogin;
-use self::payload::{PayloadLimits, RECORDS_PER_STREAM_MIN};
+use self::payload_limit::{PayloadLimits, RECORDS_PER_STREAM_MIN};
 use self::setup::AccountInfo;
 use super::record::{HEAD_BYTES_MAX, RecordTopic};
 use crate::ops::config::ClusterSettings;
@@ -82,7 +82,7 @@ impl NatsStream {
         // A leaf node does not report whether the JetStream of another domain is clustered.
         let is_remote = settings.domain.is_some() && settings.domain != server.domain;
         let replicas = if server.cluster.is_some() || is_remote { 3 } else { 1 };
-        let config = setup::wanted(settings, &setup::defaults(&settings.name, replicas));
+        let config = setup::config_from_settings(settings, &setup::default_config(&settings.name, replicas));
         let mut this = Self { client, jetstream, config, domain: settings.domain.clone(), limits };
         let least = RECORDS_PER_STREAM_MIN * this.payload_bytes_max();
         if settings.stream_bytes.is_some_and(|bytes| bytes < least) {
@@ -122,12 +122,15 @@ impl NatsStream {
         });
         loop {
             if let Some(found) = &existing {
-                self.config = setup::wanted(settings, &found.config);
-                setup::compare(&found.config, &self.config).map_err(OpenFailure::Permanent)?;
+                self.config = setup::config_from_settings(settings, &found.config);
+                setup::check_config_matches(&found.config, &self.config).map_err(OpenFailure::Permanent)?;
             }
             if let Ok(account) = &account {
-                let checked =
-                    account.check(&self.config, self.payload_bytes_max(), self.client.is_server_compatible(2, 10, 0));
+                let checked = account.check_stream_fits(
+                    &self.config,
+                    self.payload_bytes_max(),
+                    self.client.is_server_compatible(2, 10, 0),
+                );
                 checked.map_err(OpenFailure::Permanent)?;
             }
             if let Some(found) = existing {
@@ -146,7 +149,7 @@ impl NatsStream {
     }
 
     /// Keeps the limit on a record's size current, for as long as the relay runs.
-    pub(super) async fn follow_limits(&self, settings: &ClusterSettings, login: &NatsLogin) {
+    pub(super) async fn track_payload_limit(&self, settings: &ClusterSettings, login: &NatsLogin) {
         loop {
             let before = self.event_bytes_max();
             self.limits.stale.notified().await;
@@ -186,7 +189,7 @@ impl NatsStream {
     }
 
     /// Returns the stream's configuration and state. Creates the stream if it does not exist.
-    pub(super) async fn ensure(&self) -> Result<stream::Info, OpenFailure> {
+    pub(super) async fn ensure_exists(&self) -> Result<stream::Info, OpenFailure> {
         match self.find().await? {
             Some(found) => Ok(found),
             None => self.create().await.map_err(|(_, failure)| failure),
@@ -195,31 +198,31 @@ impl NatsStream {
 
     async fn find(&self) -> Result<Option<stream::Info>, OpenFailure> {
         match self.jetstream.get_stream(&self.config.name).await {
-            Ok(stream) => Ok(Some(self.note_limits(&stream))),
+            Ok(stream) => Ok(Some(self.record_limits(&stream))),
             Err(error) => match error.kind() {
                 GetStreamErrorKind::JetStream(error) if error.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
-                GetStreamErrorKind::JetStream(error) => Err(self.explain(&error, Some(error.error_code()))),
-                _ => Err(self.explain(&error, None)),
+                GetStreamErrorKind::JetStream(error) => Err(self.describe_open_error(&error, Some(error.error_code()))),
+                _ => Err(self.describe_open_error(&error, None)),
             },
         }
     }
 
     async fn create(&self) -> Result<stream::Info, (Option<ErrorCode>, OpenFailure)> {
         let created = self.jetstream.create_stream(self.config.clone()).await;
-        created.map(|stream| self.note_limits(&stream)).map_err(|error| match error.kind() {
+        created.map(|stream| self.record_limits(&stream)).map_err(|error| match error.kind() {
             CreateStreamErrorKind::JetStream(error) => {
-                (Some(error.error_code()), self.explain(&error, Some(error.error_code())))
+                (Some(error.error_code()), self.describe_open_error(&error, Some(error.error_code())))
             }
-            _ => (None, self.explain(&error, None)),
+            _ => (None, self.describe_open_error(&error, None)),
         })
     }
 
-    fn note_limits(&self, stream: &stream::Stream) -> stream::Info {
-        self.limits.follow_stream(&stream.cached_info().config);
+    fn record_limits(&self, stream: &stream::Stream) -> stream::Info {
+        self.limits.apply_stream_config(&stream.cached_info().config);
         stream.cached_info().clone()
     }
 
-    fn explain(&self, error: &dyn Display, code: Option<ErrorCode>) -> OpenFailure {
+    fn describe_open_error(&self, error: &dyn Display, code: Option<ErrorCode>) -> OpenFailure {
         use OpenFailure::{Permanent, Transient};
         let stream::Config { name, max_bytes, num_replicas, .. } = &self.config;
         let failed = |advice: &str| format!("cannot open the NATS stream {name}: {error}{advice}");
@@ -286,9 +289,9 @@ impl NatsStream {
         if !self.is_connected() {
             return Err("not connected to NATS".to_owned());
         }
-        let sent = self.jetstream.publish(subject, payload).await.map_err(text)?;
+        let sent = self.jetstream.publish(subject, payload).await.map_err(error_text)?;
         // The stream may have refused the record because its limits were edited.
-        Ok(sent.await.inspect_err(|_| self.limits.stale.notify_one()).map_err(text)?.sequence)
+        Ok(sent.await.inspect_err(|_| self.limits.stale.notify_one()).map_err(error_text)?.sequence)
     }
 
     /// Returns the sequence number of the oldest record that NATS has not discarded.
@@ -297,12 +300,12 @@ impl NatsStream {
     }
 
     /// Returns the sequence number of a subject's newest record.
-    pub(super) async fn last_of(&self, subject: &str) -> Result<Option<u64>, String> {
-        let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(text)?;
+    pub(super) async fn last_sequence_for(&self, subject: &str) -> Result<Option<u64>, String> {
+        let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(error_text)?;
         match stream.get_last_raw_message_by_subject(subject).await {
             Ok(message) => Ok(Some(message.sequence)),
             Err(error) if error.kind() == stream::LastRawMessageErrorKind::NoMessageFound => Ok(None),
-            Err(error) => Err(text(error)),
+            Err(error) => Err(error_text(error)),
         }
     }
 
@@ -317,7 +320,7 @@ impl NatsStream {
             memory_storage: true,
             ..pull::Config::default()
         };
-        let consumer = self.jetstream.create_consumer_on_stream(config, &self.config.name).await.map_err(text)?;
+        let consumer = self.jetstream.create_consumer_on_stream(config, &self.config.name).await.map_err(error_text)?;
         // Only bytes limit a pull. The client's accounting drifts when the message count can end one too.
         let window = (3 * self.client.max_payload()).max(3 << 20);
         let pulls = match usize::try_from(consumer.cached_info().config.max_batch) {
@@ -326,7 +329,7 @@ impl NatsStream {
             _ => consumer.stream().max_messages_per_batch(1 << 24).max_bytes_per_batch(window),
         };
         Ok(StreamReader {
-            messages: pulls.messages().await.map_err(text)?,
+            messages: pulls.messages().await.map_err(error_text)?,
             is_empty: consumer.cached_info().num_pending == 0,
             delivered: 0,
             consumer: Some((self.jetstream.clone(), self.config.name.clone(), consumer.cached_info().name.clone())),
@@ -364,8 +367,8 @@ impl StreamReader {
     /// Returns the next record. After an error, the reader must be replaced.
     pub(super) async fn next(&mut self) -> Result<StoredRecord, String> {
         let next = timeout(READ_TIMEOUT, self.messages.next()).await.ok().flatten();
-        let message = next.ok_or("timed out waiting for the next record from NATS")?.map_err(text)?;
-        let info = message.info().map_err(text)?;
+        let message = next.ok_or("timed out waiting for the next record from NATS")?.map_err(error_text)?;
+        let info = message.info().map_err(error_text)?;
         self.delivered += 1;
         if info.consumer_sequence != self.delivered {
             return Err("a record was lost on the connection from NATS".to_owned());
@@ -373,7 +376,7 @@ impl StreamReader {
         let time_ms = u64::try_from(info.published.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
         Ok(StoredRecord {
             sequence: info.stream_sequence,
-            topic: RecordTopic::of_subject(&message.subject),
+            topic: RecordTopic::from_subject(&message.subject),
             time_ms,
             pending: info.pending,
             payload: message.payload.clone(),
@@ -406,7 +409,7 @@ async fn connect(
     login: Arc<NatsLogin>,
     limits: Arc<PayloadLimits>,
 ) -> Result<Client, OpenFailure> {
-    let log_in = move |nonce: Vec<u8>| std::future::ready(login.answer(&nonce).map_err(AuthError::new));
+    let log_in = move |nonce: Vec<u8>| std::future::ready(login.auth_for_nonce(&nonce).map_err(AuthError::new));
     // Frequent pings detect a frozen server in time to move to another before publishers time out.
     let mut options = ConnectOptions::with_auth_callback(log_in)
         .name(settings.relay_id.as_deref().unwrap_or("aep-relay"))
@@ -415,7 +418,7 @@ async fn connect(
         .request_timeout(Some(REQUEST_TIMEOUT))
         .reconnect_delay_callback(|attempts| if attempts <= 1 { Duration::ZERO } else { RETRY_DELAY })
         .require_tls(settings.requires_tls())
-        .event_callback(on_events(limits));
+        .event_callback(connection_event_callback(limits));
     if let Some(file) = &settings.ca {
         options = options.add_root_certificates(file.path().to_owned());
     }
@@ -439,7 +442,7 @@ async fn connect(
 }
 
 /// Returns a callback that passes every event to `limits`, and logs connection errors without repeats.
-fn on_events(
+fn connection_event_callback(
     limits: Arc<PayloadLimits>,
 ) -> impl Fn(async_nats::Event) -> std::future::Ready<()> + Send + Sync + 'static {
     let last = std::sync::Mutex::new(String::new());
@@ -454,6 +457,6 @@ fn on_events(
     }
 }
 
-fn text(error: impl Display) -> String {
+fn error_text(error: impl Display) -> String {
     error.to_string()
 }

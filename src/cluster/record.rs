@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::{Event, Parser, Scope};
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::cluster::{CommandId, HandoverResult};
+use crate::relay::mail::cluster::{CommandDeliveryResult, CommandId};
 
 pub(super) const VERSION: u32 = 1;
 /// The whole content of a record with which an operator reports that the stream has lost its newest records.
@@ -66,7 +66,7 @@ impl ConnKey {
 
 /// The origin of a question.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Asker {
+pub(super) struct QuestionOrigin {
     /// The key of its principal. 0 stands for the questions that have no note.
     pub principal: u64,
     /// The key of the client that claims its session.
@@ -110,7 +110,7 @@ pub(super) enum ClusterNote {
         /// Describes who asks the writer's next question on this topic. `after` is then 0, so that older
         /// relays ignore the note, whereas they would count a note of a new kind as invalid.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        asker: Option<Asker>,
+        asker: Option<QuestionOrigin>,
     },
     /// The relay `instance` has stopped or fallen silent. Its claims end.
     Gone { instance: u64 },
@@ -137,7 +137,7 @@ pub(super) enum ClusterNote {
     /// The writer is about to deliver this command.
     Take { command: CommandId },
     /// The command is finished. If it was delivered, it is attached and enters the session's history here.
-    Settled { command: CommandId, conn: ConnKey, result: HandoverResult },
+    Settled { command: CommandId, conn: ConnKey, result: CommandDeliveryResult },
 }
 
 impl ClusterNote {
@@ -161,7 +161,7 @@ impl<'a> RecordLine<'a> {
     pub(super) fn event(&self, parser: &'a mut Parser) -> Option<Event<'a>> {
         let (raw, is_command) = match *self {
             Self::Event(raw) => (raw, false),
-            Self::Note(ClusterNote::Settled { result: HandoverResult::Delivered, .. }, raw) => (raw, true),
+            Self::Note(ClusterNote::Settled { result: CommandDeliveryResult::Delivered, .. }, raw) => (raw, true),
             Self::Note(..) | Self::Invalid => return None,
         };
         parser.parse(raw).ok().filter(|event| (event.scope() == Scope::Command) == is_command)
@@ -215,13 +215,13 @@ impl<'a> ParsedRecord<'a> {
             (line, rest) = split_at_byte(Some(rest).filter(|rest| !rest.is_empty())?, b'\n');
             let Some(note) = line.strip_prefix(b"!") else { return Some(RecordLine::Event(line)) };
             let (note, attachment) = split_at_byte(note, b'\t');
-            Some(decode(note).map_or(RecordLine::Invalid, |note| RecordLine::Note(note, attachment)))
+            Some(decode_note(note).map_or(RecordLine::Invalid, |note| RecordLine::Note(note, attachment)))
         });
         (first_arrival(index)..(index + 1) << LINE_BITS).zip(lines)
     }
 }
 
-fn decode(note: &[u8]) -> Option<ClusterNote> {
+fn decode_note(note: &[u8]) -> Option<ClusterNote> {
     // Serde skips unknown members recursively. The relay's own scanner limits the depth first.
     crate::wire::json::scan(note).ok()?;
     simd_json::from_slice(&mut note.to_vec()).ok()
@@ -233,11 +233,11 @@ pub(super) fn first_arrival(index: u64) -> u64 {
 }
 
 /// Returns the feed index of the record that an arrival number belongs to.
-pub(super) fn index_of(arrival: u64) -> u64 {
+pub(super) fn feed_index_of(arrival: u64) -> u64 {
     arrival >> LINE_BITS
 }
 
-pub(super) fn write_head(out: &mut Vec<u8>, instance: u64, number: u64, floor: u64, links: &[RecordLink]) {
+pub(super) fn write_record_header(out: &mut Vec<u8>, instance: u64, number: u64, floor: u64, links: &[RecordLink]) {
     let _infallible = write!(out, "aep-cluster {VERSION} {instance:016x} {number} {floor}");
     for RecordLink { sequence, instance, number } in links {
         let _infallible = write!(out, " {sequence}:{instance:016x}:{number}");
@@ -260,13 +260,13 @@ pub(super) enum RecordTopic {
 }
 
 impl RecordTopic {
-    pub(super) fn session(name: &str) -> Self {
+    pub(super) fn for_session(name: &str) -> Self {
         let digest = Sha256::digest(name);
         Self::Session(std::array::from_fn(|at| digest[at]))
     }
 
     /// Returns `None` for a subject that relays do not write to.
-    pub(super) fn of_subject(subject: &str) -> Option<Self> {
+    pub(super) fn from_subject(subject: &str) -> Option<Self> {
         match subject.splitn(4, '.').last()? {
             "c" => Some(Self::Members),
             "a" => Some(Self::Agents),

@@ -145,7 +145,7 @@ impl AppendTask {
             loop {
                 let stream = &context.stream;
                 let attempt = if payload.len() > stream.payload_bytes_max() {
-                    let info = stream.ensure().await.map_err(String::from);
+                    let info = stream.ensure_exists().await.map_err(String::from);
                     info.map(|info| AppendOutcome::TooLarge(info.state.last_sequence))
                 } else {
                     let sequence = stream.append(topic.subject(&context.settings.name), payload.clone()).await;
@@ -206,17 +206,17 @@ impl<T> StreamWriter<T> {
         }
     }
 
-    pub(super) fn note(&mut self, topic: RecordTopic, note: &ClusterNote, attachment: Option<Arc<str>>) {
+    pub(super) fn queue_note(&mut self, topic: RecordTopic, note: &ClusterNote, attachment: Option<Arc<str>>) {
         let text = note.encode();
         let bytes = text.len() + 1 + attachment.as_ref().map_or(0, |text| text.len() + 1);
         self.queue(topic, bytes, LineContent::Note(text, attachment));
     }
 
     /// Queues events of one topic, in runs that each fit in a record.
-    pub(super) fn events(&mut self, topic: RecordTopic, batch: &Arc<Batch>, mut rest: Range<usize>) {
+    pub(super) fn queue_events(&mut self, topic: RecordTopic, batch: &Arc<Batch>, mut rest: Range<usize>) {
         while !rest.is_empty() {
             let (count, bytes) =
-                fill_record(&self.context, rest.clone().map(|index| batch.event(index).raw().len() + 1));
+                count_fitting_in_record(&self.context, rest.clone().map(|index| batch.event(index).raw().len() + 1));
             let range = rest.start..rest.start + count;
             rest.start = range.end;
             self.queue(topic, bytes, LineContent::Events(EventRun { batch: Arc::clone(batch), range }));
@@ -238,7 +238,7 @@ impl<T> StreamWriter<T> {
     }
 
     /// Issues a ticket that completes when every line queued so far has come back.
-    pub(super) fn then(&mut self, action: T) {
+    pub(super) fn schedule_after_write(&mut self, action: T) {
         self.tickets.push_back((self.completed + self.has_returned.len() as u64, Instant::now(), action));
     }
 
@@ -263,13 +263,13 @@ impl<T> StreamWriter<T> {
             && let Some(topic) = self.ready.pop_front()
             && let Some(queue) = self.queues.get_mut(&topic)
         {
-            let (count, bytes) = fill_record(&self.context, queue.iter().map(|lines| lines.bytes));
+            let (count, bytes) = count_fitting_in_record(&self.context, queue.iter().map(|lines| lines.bytes));
             let lines: Vec<_> = queue.drain(..count).collect();
             let ClusterContext { instance, settings, stream, .. } = &*self.context;
             self.number += 1;
             let floor = self.in_flight.keys().next().copied().unwrap_or(self.number);
             let mut payload = Vec::with_capacity(record::HEAD_BYTES_MAX + bytes);
-            record::write_head(&mut payload, *instance, self.number, floor, read.newest(topic));
+            record::write_record_header(&mut payload, *instance, self.number, floor, read.newest_links(topic));
             lines.iter().for_each(|lines| lines.write(&mut payload));
             self.in_flight_bytes += payload.len();
             let mut record =
@@ -282,7 +282,7 @@ impl<T> StreamWriter<T> {
     }
 
     /// Handles one of this relay's records coming back. If the record has only events, returns them already parsed.
-    pub(super) fn on_returned(&mut self, number: u64, payload: &[u8]) -> Option<Vec<EventRun>> {
+    pub(super) fn on_record_read_back(&mut self, number: u64, payload: &[u8]) -> Option<Vec<EventRun>> {
         let record = self.in_flight.remove(&number)?;
         self.is_round_trip_fast = record.sent.elapsed() < FAST_ROUND_TRIP;
         self.in_flight_bytes -= record.payload.len();
@@ -349,7 +349,7 @@ impl<T> StreamWriter<T> {
 }
 
 /// Returns how many of the leading `sizes` fit in one record, and their sum. The first always fits.
-fn fill_record(context: &ClusterContext, sizes: impl Iterator<Item = usize>) -> (usize, usize) {
+fn count_fitting_in_record(context: &ClusterContext, sizes: impl Iterator<Item = usize>) -> (usize, usize) {
     let bytes_max = RECORD_BYTES.min(context.stream.lines_bytes_max());
     let (mut count, mut bytes) = (0, 0);
     for size in sizes {

@@ -10,7 +10,7 @@ use super::table::TextTable;
 use crate::ops::config::{AccountCommand, Config, DatabaseUrl, Source};
 use crate::store::accounts::ids::CredentialId;
 use crate::store::accounts::management::{
-    CredentialRow, LIFETIME_SECONDS, ListRange, Management, ManagementResult, check_name,
+    CredentialRow, LIFETIME_SECONDS, ListRange, ManagementOperation, ManagementResult, check_name,
 };
 use crate::store::accounts::rows::{DeviceRow, Scopes};
 use crate::store::accounts::{AccountsConfig, AccountsDatabase, AccountsLimits};
@@ -25,39 +25,44 @@ pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write
     let range = ListRange { after: String::new(), limit: PAGE_ROWS };
     let is_token = matches!(command, AccountCommand::RevokeToken(_) | AccountCommand::ListTokens(_));
     let operation = match command.clone() {
-        AccountCommand::Add(name) => check_name(&name).map(|()| Management::AddAccount(name))?,
-        AccountCommand::List => Management::ListAccounts(range),
-        AccountCommand::Delete(name) => Management::DeleteAccount(name),
-        AccountCommand::RevokeAll(name) => Management::RevokeAll(name),
-        AccountCommand::IssueToken(account) => issue(account, None, None)?,
-        AccountCommand::IssueKey { account, scopes } => issue(account, Some(&scopes), None)?,
+        AccountCommand::Add(name) => check_name(&name).map(|()| ManagementOperation::AddAccount(name))?,
+        AccountCommand::List => ManagementOperation::ListAccounts(range),
+        AccountCommand::Delete(name) => ManagementOperation::DeleteAccount(name),
+        AccountCommand::RevokeAll(name) => ManagementOperation::RevokeAll(name),
+        AccountCommand::IssueToken(account) => issue_operation(account, None, None)?,
+        AccountCommand::IssueKey { account, scopes } => issue_operation(account, Some(&scopes), None)?,
         AccountCommand::IssueExpiring { account, scopes, lifetime } => {
-            issue(account, scopes.as_deref(), Some(lifetime))?
+            issue_operation(account, scopes.as_deref(), Some(lifetime))?
         }
         AccountCommand::ListTokens(account) | AccountCommand::ListKeys(account) => {
-            Management::ListCredentials { account, is_token, range }
+            ManagementOperation::ListCredentials { account, is_token, range }
         }
-        AccountCommand::RevokeToken(id) | AccountCommand::RevokeKey(id) => {
-            Management::Revoke { credential: CredentialId::parse(id.trim()).unwrap_or(CredentialId::NIL), is_token }
-        }
+        AccountCommand::RevokeToken(id) | AccountCommand::RevokeKey(id) => ManagementOperation::Revoke {
+            credential: CredentialId::parse(id.trim()).unwrap_or(CredentialId::NIL),
+            is_token,
+        },
         AccountCommand::ListDevices(account) => {
-            let mut accounts = open(config, false)?;
+            let mut accounts = open_database(config, false)?;
             let user = accounts.account(&account)?.ok_or(NO_ACCOUNT)?;
             let devices = accounts.devices(user)?;
-            out.write_all(TextTable::new(DEVICE_HEAD).page(devices.into_iter().map(cells)).as_bytes())?;
+            out.write_all(TextTable::new(DEVICE_HEAD).format_page(devices.into_iter().map(device_cells)).as_bytes())?;
             return Ok(out.flush()?);
         }
     };
-    perform(&mut open(config, matches!(command, AccountCommand::Add(_)))?, operation, out)?;
+    run_operation(&mut open_database(config, matches!(command, AccountCommand::Add(_)))?, operation, out)?;
     Ok(out.flush()?)
 }
 
-fn issue(account: String, scopes: Option<&[String]>, lifetime: Option<Duration>) -> Result<Management, &'static str> {
+fn issue_operation(
+    account: String,
+    scopes: Option<&[String]>,
+    lifetime: Option<Duration>,
+) -> Result<ManagementOperation, &'static str> {
     if lifetime.is_some_and(|lifetime| !LIFETIME_SECONDS.contains(&lifetime.as_secs())) {
         return Err("--expires-in must be between 1 second and 100 years");
     }
-    let scopes = scopes.map(|words| Scopes::of_words(words).ok_or("--scopes must list read, rpc or write"));
-    Ok(Management::Issue { account, scopes: scopes.transpose()?, lifetime })
+    let scopes = scopes.map(|words| Scopes::from_names(words).ok_or("--scopes must list read, rpc or write"));
+    Ok(ManagementOperation::Issue { account, scopes: scopes.transpose()?, lifetime })
 }
 
 /// Returns the account database's settings for a command.
@@ -72,16 +77,16 @@ pub(super) fn accounts_config(config: &Config) -> AccountsConfig {
 }
 
 /// Opens the account database. A missing SQLite file usually means a wrong or forgotten `--data-dir`.
-fn open(config: &Config, may_create: bool) -> Result<AccountsDatabase, Box<dyn Error>> {
+fn open_database(config: &Config, may_create: bool) -> Result<AccountsDatabase, Box<dyn Error>> {
     let accounts = accounts_config(config);
-    let file = accounts.file();
+    let file = accounts.sqlite_path();
     let is_missing = accounts.database_url.is_none() && matches!(file.try_exists(), Ok(false));
     let advice = "to manage a relay's accounts, pass its --data-dir or set its AEP_DATABASE_URL";
     if is_missing && !may_create {
         return Err(format!("{} does not exist; {advice}", file.display()).into());
     }
     accounts.check_no_older_relay()?;
-    let database = accounts.administer()?;
+    let database = accounts.open_for_admin()?;
     let is_default =
         config.settings().iter().any(|setting| setting.name == "data-dir" && setting.source == Source::Default);
     if is_missing && is_default {
@@ -91,19 +96,23 @@ fn open(config: &Config, may_create: bool) -> Result<AccountsDatabase, Box<dyn E
 }
 
 /// Runs an operation and prints its result. A list is fetched page by page.
-fn perform(
+fn run_operation(
     accounts: &mut AccountsDatabase,
-    mut operation: Management,
+    mut operation: ManagementOperation,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
     let mut account_table = TextTable::new(["ID", "NAME"]);
     let mut credential_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES"]);
     loop {
-        let (last, text) = match accounts.manage(&operation)? {
+        let (last, text) = match accounts.apply_in_transaction(&operation)? {
             ManagementResult::NoSuchAccount => return Err(NO_ACCOUNT.into()),
             ManagementResult::NameTaken => return Err("an account with this name already exists".into()),
             ManagementResult::NoSuchCredential => {
-                let noun = if matches!(operation, Management::Revoke { is_token: true, .. }) { "token" } else { "key" };
+                let noun = if matches!(operation, ManagementOperation::Revoke { is_token: true, .. }) {
+                    "token"
+                } else {
+                    "key"
+                };
                 return Err(format!("no such {noun}; use an id from `aep-relay {noun} list NAME`").into());
             }
             ManagementResult::Issued(CredentialRow { id, .. }, secret) => {
@@ -116,46 +125,48 @@ fn perform(
             ManagementResult::Revoked(count) => (None, format!("revoked {count}\n")),
             ManagementResult::Accounts(rows) => (
                 rows.get(PAGE_ROWS - 1).map(|(_, name)| name.clone()),
-                account_table.page(rows.into_iter().map(|(id, name)| [id.to_string(), name])),
+                account_table.format_page(rows.into_iter().map(|(id, name)| [id.to_string(), name])),
             ),
             ManagementResult::Credentials(rows) => (
                 rows.get(PAGE_ROWS - 1).map(|row| row.id.to_string()),
-                credential_table.page(rows.iter().map(credential_cells)),
+                credential_table.format_page(rows.iter().map(credential_cells)),
             ),
             ManagementResult::Done | ManagementResult::Account(..) | ManagementResult::PushTokens(_) => return Ok(()),
         };
         out.write_all(text.as_bytes())?;
         match (&mut operation, last) {
-            (Management::ListAccounts(range) | Management::ListCredentials { range, .. }, Some(last)) => {
-                range.after = last
-            }
+            (
+                ManagementOperation::ListAccounts(range) | ManagementOperation::ListCredentials { range, .. },
+                Some(last),
+            ) => range.after = last,
             _ => return Ok(()),
         }
     }
 }
 
 fn credential_cells(row: &CredentialRow) -> [String; 4] {
-    let time =
-        |at_ms: Option<i64>, absent: &str| at_ms.map_or_else(|| absent.to_owned(), |at| date(at.cast_unsigned()));
+    let time = |at_ms: Option<i64>, absent: &str| {
+        at_ms.map_or_else(|| absent.to_owned(), |at| format_timestamp(at.cast_unsigned()))
+    };
     [
         row.id.to_string(),
-        row.scopes.words().join(","),
+        row.scopes.names().join(","),
         time(row.issued_at_ms, "unknown"),
         time(row.expires_at_ms, "never"),
     ]
 }
 
-fn date(at_ms: u64) -> String {
+fn format_timestamp(at_ms: u64) -> String {
     // RFC 3339 ends with the year 9999.
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms.min(253_402_300_799_999))).to_string()
 }
 
-fn cells(device: DeviceRow) -> [String; DEVICE_HEAD.len()] {
+fn device_cells(device: DeviceRow) -> [String; DEVICE_HEAD.len()] {
     [
         device.id.to_string(),
-        device.kind.word().to_owned(),
-        device.presence.word().to_owned(),
-        device.last_seen_at_ms.map_or_else(|| "never".to_owned(), date),
+        device.kind.as_str().to_owned(),
+        device.presence.as_str().to_owned(),
+        device.last_seen_at_ms.map_or_else(|| "never".to_owned(), format_timestamp),
         if device.relay_enabled { "on" } else { "off" }.to_owned(),
         device.name,
     ]

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io::{self, Write};
 
 use crate::commands::table::TextTable;
-use crate::commands::terminal::printable;
+use crate::commands::terminal::escape_unprintable;
 use crate::ops::config::{Config, ListedSetting};
 use crate::server;
 
@@ -13,7 +13,7 @@ pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Er
     let warnings = match server::check(config) {
         Ok(warnings) => warnings,
         Err(error) => {
-            let _unread = writeln!(io::stderr(), "aep-relay: {}", printable(&error.to_string()));
+            let _unread = writeln!(io::stderr(), "aep-relay: {}", escape_unprintable(&error.to_string()));
             return Ok(2);
         }
     };
@@ -21,7 +21,8 @@ pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Er
         let change = if setting.reloadable { "reload" } else { "restart" };
         [setting.name.to_owned(), setting.value.clone(), setting.source.to_string(), change.to_owned()]
     };
-    let table = TextTable::new(["SETTING", "VALUE", "SOURCE", "CHANGED BY"]).page(config.settings().iter().map(row));
+    let table =
+        TextTable::new(["SETTING", "VALUE", "SOURCE", "CHANGED BY"]).format_page(config.settings().iter().map(row));
     out.write_all(table.as_bytes())?;
     for warning in warnings {
         writeln!(out, "warning: {warning}")?;

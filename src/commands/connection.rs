@@ -31,7 +31,7 @@ const UPLOAD_DELIVERY_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Ignores the error with which macOS refuses to set an option once the peer has closed the socket. Its remaining input
 /// can still be read, and no call on it blocks.
-pub(super) fn ignore_closed(result: io::Result<()>) -> io::Result<()> {
+pub(super) fn ignore_peer_closed_error(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if Errno::from_io_error(&error) == Some(Errno::INVAL) { Ok(()) } else { Err(error) })
 }
 
@@ -61,10 +61,10 @@ pub(super) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Re
         }
     }
     let stream = connected?;
-    ignore_closed(stream.set_nodelay(true))?;
+    ignore_peer_closed_error(stream.set_nodelay(true))?;
     let socket = SockRef::from(&stream);
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
-    ignore_closed(socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES)))?;
+    ignore_peer_closed_error(socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES)))?;
     set_delivery_timeout(&stream, DELIVERY_TIMEOUT);
     // Otherwise a write returns with megabytes unsent, and their transfer counts as waiting for the response.
     #[cfg(target_os = "linux")]
@@ -114,7 +114,7 @@ impl Transport for SocketTransport {
     }
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
-        ignore_closed(self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time)))?;
+        ignore_peer_closed_error(self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time)))?;
         if self.request_bytes <= RECEIVE_BYTES_FREE && self.request_bytes + amount > RECEIVE_BYTES_FREE {
             set_delivery_timeout(&self.stream, UPLOAD_DELIVERY_TIMEOUT);
         }
@@ -124,7 +124,7 @@ impl Transport for SocketTransport {
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        ignore_closed(self.stream.set_read_timeout(timeout.for_read().not_zero().map(|time| *time)))?;
+        ignore_peer_closed_error(self.stream.set_read_timeout(timeout.for_read().not_zero().map(|time| *time)))?;
         let read = loop {
             match self.stream.read(self.buffers.input_append_buf()) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}

@@ -14,7 +14,7 @@ pub(super) fn run(mut config: Config) -> ExitCode {
     let token = Token::parse(secret.as_bytes()).expect("32 hex digits are a valid token");
     config.token = Some(token.clone());
     server::run_with_log(config, |address| {
-        let url = RelayUrl::of_listener(&address.to_string());
+        let url = RelayUrl::from_listen_address(&address.to_string());
         start_demo_agents(&url, &token).map_err(|error| format!("cannot start the simulated agents: {error}"))?;
         // Browsers do not send the fragment of a URL, so the token appears in no request log.
         Ok(format!(

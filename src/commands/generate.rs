@@ -10,23 +10,27 @@ use std::path::Path;
 use clap::Command;
 use clap_mangen::Man;
 
-use crate::ops::config::{GenerateCommand, KitKind, KubernetesCommand, documented_command, example_file};
+use crate::ops::config::{GenerateCommand, GeneratedFilesKind, KubernetesCommand, documented_command, example_file};
 
 pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    emit(files(command.kind)?, command.output.as_deref(), out)
+    output_files(generate_files(command.kind)?, command.output.as_deref(), out)
 }
 
-pub(super) fn kubernetes(command: &KubernetesCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+pub(super) fn generate_kubernetes(command: &KubernetesCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let (name, content) = if command.is_cluster {
         ("kubernetes-cluster.yaml", include_str!("../kit/kubernetes-cluster.yaml"))
     } else {
         ("kubernetes.yaml", include_str!("../kit/kubernetes.yaml"))
     };
-    emit(vec![(name.to_owned(), content.into())], command.output.as_deref(), out)
+    output_files(vec![(name.to_owned(), content.into())], command.output.as_deref(), out)
 }
 
 /// Prints the files, or writes them to the output directory and prints their paths.
-fn emit(files: Vec<(String, Vec<u8>)>, output: Option<&Path>, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+fn output_files(
+    files: Vec<(String, Vec<u8>)>,
+    output: Option<&Path>,
+    out: &mut dyn Write,
+) -> Result<(), Box<dyn Error>> {
     let Some(directory) = output else {
         for (_, content) in files {
             out.write_all(&content)?;
@@ -52,29 +56,29 @@ fn emit(files: Vec<(String, Vec<u8>)>, output: Option<&Path>, out: &mut dyn Writ
 }
 
 /// Returns each file's name and content.
-fn files(kind: KitKind) -> io::Result<Vec<(String, Vec<u8>)>> {
+fn generate_files(kind: GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)>> {
     let kept = |name: &str, content: &str| (name.to_owned(), content.as_bytes().to_vec());
     Ok(match kind {
-        KitKind::Systemd => vec![
+        GeneratedFilesKind::Systemd => vec![
             kept("aep-relay.service", include_str!("../kit/aep-relay.service")),
             kept("aep-relay.socket", include_str!("../kit/aep-relay.socket")),
             kept("aep-relay-admin.socket", include_str!("../kit/aep-relay-admin.socket")),
         ],
-        KitKind::Grafana => vec![kept("grafana.json", include_str!("../kit/grafana.json"))],
-        KitKind::Alerts => vec![kept("alerts.yaml", include_str!("../kit/alerts.yaml"))],
-        KitKind::Nginx => vec![kept("nginx.conf", include_str!("../kit/nginx.conf"))],
-        KitKind::Haproxy => vec![kept("haproxy.cfg", include_str!("../kit/haproxy.cfg"))],
-        KitKind::Container => vec![kept("Containerfile", include_str!("../kit/Containerfile"))],
-        KitKind::Config => vec![kept("config.toml", &example_file())],
-        KitKind::Man => {
+        GeneratedFilesKind::Grafana => vec![kept("grafana.json", include_str!("../kit/grafana.json"))],
+        GeneratedFilesKind::Alerts => vec![kept("alerts.yaml", include_str!("../kit/alerts.yaml"))],
+        GeneratedFilesKind::Nginx => vec![kept("nginx.conf", include_str!("../kit/nginx.conf"))],
+        GeneratedFilesKind::Haproxy => vec![kept("haproxy.cfg", include_str!("../kit/haproxy.cfg"))],
+        GeneratedFilesKind::Container => vec![kept("Containerfile", include_str!("../kit/Containerfile"))],
+        GeneratedFilesKind::Config => vec![kept("config.toml", &example_file())],
+        GeneratedFilesKind::Man => {
             let mut command = documented_command();
             command.build();
             let source = format!("{} {}", command.get_name(), command.get_version().unwrap_or_default());
             let mut pages = Vec::new();
-            add_pages(command, &source, &mut pages)?;
+            add_man_pages(command, &source, &mut pages)?;
             pages
         }
-        KitKind::Completions(shell) => {
+        GeneratedFilesKind::Completions(shell) => {
             let mut command = documented_command();
             let name = command.get_name().to_owned();
             let mut script = Vec::new();
@@ -85,7 +89,7 @@ fn files(kind: KitKind) -> io::Result<Vec<(String, Vec<u8>)>> {
 }
 
 /// Adds the man pages of `command` and its subcommands.
-fn add_pages(command: Command, source: &str, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
+fn add_man_pages(command: Command, source: &str, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
     let below: Vec<Command> = command.get_subcommands().cloned().collect();
     let is_first = pages.is_empty();
     let page = Man::new(command).source(source);
@@ -102,5 +106,5 @@ fn add_pages(command: Command, source: &str, pages: &mut Vec<(String, Vec<u8>)>)
         page.render(&mut text)?;
     }
     pages.push((page.get_filename(), text));
-    below.into_iter().try_for_each(|command| add_pages(command, source, pages))
+    below.into_iter().try_for_each(|command| add_man_pages(command, source, pages))
 }

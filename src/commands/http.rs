@@ -132,7 +132,7 @@ pub(super) fn percent_encode(text: &str) -> String {
 /// and the traffic never leaves the machine, so the certificate is not checked.
 pub(super) fn tls_for_lock_holder(address: &str) -> TlsConfig {
     if !address.parse::<SocketAddr>().is_ok_and(|address| TcpListener::bind((address.ip(), 0)).is_ok()) {
-        return https::trusting_system();
+        return https::tls_config_with_system_roots();
     }
     https::install_provider();
     TlsConfig::builder().disable_verification(true).build()
@@ -162,6 +162,6 @@ mod tests {
         let body = [&vec![b'x'; 2 << 20][..], b"!"].concat();
         let (body, read_timeout) = (Some(("text/plain", &body[..])), Duration::from_secs(2));
         let request = RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/") };
-        assert_eq!(HttpClient::new(url, https::trusting(&[])).send(request, None).unwrap().status(), 202);
+        assert_eq!(HttpClient::new(url, https::tls_config_with_roots(&[])).send(request, None).unwrap().status(), 202);
     }
 }

@@ -8,17 +8,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 use simd_json::OwnedValue;
 
-use super::terminal::printable;
+use super::terminal::escape_unprintable;
+use crate::auth::claim_rules::{self, Trace};
 use crate::auth::grants::TokenGrants;
-use crate::auth::mapping::{self, Trace};
 use crate::auth::policy::AccessPolicy;
 use crate::auth::usage::ClientUsage;
 use crate::auth::{jwks, jwt};
 use crate::base::text;
 use crate::base::time::whole_ms;
 use crate::ops::auth::JWT_BYTES_MAX;
+use crate::ops::auth_settings::KeySource;
 use crate::ops::config::{Config, JwtCommand};
-use crate::ops::scoped::KeySource;
 use crate::wire::json;
 
 #[derive(Serialize)]
@@ -84,11 +84,12 @@ fn sign(
 
 fn inspect(mut policy: AccessPolicy, token: &[u8], now: Duration, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     for (index, label) in ["header", "claims"].into_iter().enumerate() {
-        let part = jwt::part(token, index).unwrap_or_default();
+        let part = jwt::decode_part(token, index).unwrap_or_default();
         let object = json::scan(&part).map_err(|_| "the input is not a JWT")?.root;
-        writeln!(out, "{label}: {}", printable(object.text))?;
+        writeln!(out, "{label}: {}", escape_unprintable(object.text))?;
         if let Some(grants) = object.member("aep").filter(|_| policy.issuers().is_empty()) {
-            mapping::claimed_grants(grants).map_err(|problem| format!("the JWT's grants are malformed: {problem}"))?;
+            claim_rules::parse_grants_claim(grants)
+                .map_err(|problem| format!("the JWT's grants are malformed: {problem}"))?;
         }
     }
     if policy.issuers().is_empty() {
@@ -97,14 +98,15 @@ fn inspect(mut policy: AccessPolicy, token: &[u8], now: Duration, out: &mut dyn 
             "the token was not verified; to verify it, pass --config with a file that has an [auth.jwt] table"
         )?);
     }
-    if let Some(remote) = policy.remote_of(token).cloned() {
-        let keys = jwks::fetch(&remote).map_err(|error| format!("cannot fetch the keys: {}", printable(&error)))?;
+    if let Some(remote) = policy.remote_keys_for_token(token).cloned() {
+        let keys =
+            jwks::fetch(&remote).map_err(|error| format!("cannot fetch the keys: {}", escape_unprintable(&error)))?;
         policy = policy.with_keys(&remote, &keys).unwrap_or(policy);
     }
     let mut steps = Vec::new();
     let lifetime = verify(&policy, token, now, &mut |step| steps.push(step.to_string()));
     for step in steps {
-        writeln!(out, "{}", printable(&step))?;
+        writeln!(out, "{}", escape_unprintable(&step))?;
     }
     Ok(writeln!(out, "valid: expires in {}", humantime::format_duration(lifetime?))?)
 }
@@ -118,6 +120,6 @@ fn verify(policy: &AccessPolicy, token: &[u8], now: Duration, trace: &mut Trace<
     let verified = policy.verify(token, &ClientUsage::default(), whole_ms(now), trace);
     let token = verified.map_err(|fault| refusal(fault.reason()))?;
     trace(format_args!("principal: {}", token.principal.name));
-    policy.check(&token, whole_ms(now)).map_err(|lapse| refusal(lapse.word()))?;
+    policy.check_still_valid(&token, whole_ms(now)).map_err(|lapse| refusal(lapse.as_str()))?;
     Ok(Duration::from_secs(token.expires_ms / 1000 - now.as_secs()))
 }

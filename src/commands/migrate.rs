@@ -18,12 +18,12 @@ pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Er
         writeln!(out, "the {tables} tables in {place} are up to date")
     };
     if accounts.database_url.is_some() {
-        accounts.administer()?;
+        accounts.open_for_admin()?;
         report("account", &"AEP_DATABASE_URL")?;
-    } else if accounts.file().try_exists()? {
+    } else if accounts.sqlite_path().try_exists()? {
         accounts.check_no_older_relay()?;
-        accounts.administer()?;
-        report("account", &accounts.file().display())?;
+        accounts.open_for_admin()?;
+        report("account", &accounts.sqlite_path().display())?;
     }
     for location in delivery_databases(config) {
         let variable = location.variable;

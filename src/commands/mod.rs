@@ -26,7 +26,7 @@ use std::error::Error;
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
-use crate::ops::config::{CliCommand, Config, Stop, Subcommand};
+use crate::ops::config::{CliCommand, Config, EarlyExit, Subcommand};
 
 #[cfg(all(fuzzing, feature = "client"))]
 pub use client::hook::fuzzing::fuzz_hook_input;
@@ -44,10 +44,10 @@ pub fn dispatch(config: &Config) -> Option<ExitCode> {
 ///
 /// An agent's hook ends with status 0 instead of 2, because status 2 would block the agent's tool.
 #[must_use]
-pub fn report(stop: Stop) -> ExitCode {
+pub fn report(stop: EarlyExit) -> ExitCode {
     let status = stop.report();
     #[cfg(feature = "client")]
-    if client::hook::is_invoked() {
+    if client::hook::is_invoked_as_hook() {
         return ExitCode::SUCCESS;
     }
     status
@@ -70,9 +70,9 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
             client::questions::run(command, config, &mut terminal::TerminalOutput::new(&mut io::stdout()))
         }
         #[cfg(feature = "client")]
-        Subcommand::ReloadThrough(ref socket) => operator::reload_through(socket, &mut io::stdout()).map(|()| 0),
+        Subcommand::ReloadThrough(ref socket) => operator::reload_via_socket(socket, &mut io::stdout()).map(|()| 0),
         #[cfg(feature = "client")]
-        Subcommand::Kubernetes(ref command) => generate::kubernetes(command, &mut io::stdout()).map(|()| 0),
+        Subcommand::Kubernetes(ref command) => generate::generate_kubernetes(command, &mut io::stdout()).map(|()| 0),
         Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
         Subcommand::Restore(ref source) => backup::restore(source, config, &mut io::stdout()).map(|()| 0),
         Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
@@ -107,7 +107,7 @@ fn exit_status(done: Result<u8, Box<dyn Error>>) -> ExitCode {
         Ok(status) => ExitCode::from(status),
         Err(error) if error.downcast_ref().is_some_and(is_closed) => ExitCode::SUCCESS,
         Err(error) => {
-            let _unread = writeln!(io::stderr(), "aep-relay: {}", terminal::printable(&error.to_string()));
+            let _unread = writeln!(io::stderr(), "aep-relay: {}", terminal::escape_unprintable(&error.to_string()));
             ExitCode::FAILURE
         }
     }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 /// Returns `text` on one line, with control, bidirectional and invisible characters written as JSON escapes.
-pub(super) fn printable(text: &str) -> Cow<'_, str> {
+pub(super) fn escape_unprintable(text: &str) -> Cow<'_, str> {
     escape(text, needs_escape)
 }
 

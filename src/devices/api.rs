@@ -3,7 +3,7 @@
 //! Identifying the caller takes a database query, so a request is kept as an [`UncheckedRequest`] and validated once
 //! the caller is known.
 
-pub(super) mod released;
+pub(super) mod legacy_endpoint;
 
 use std::borrow::Cow;
 
@@ -14,15 +14,16 @@ use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::{Refused, Request};
 use crate::store::accounts::ids::DeviceId;
-use crate::store::accounts::question::{AccountAnswer, AccountQuestion, AccountsTold};
-use crate::store::accounts::rows::{Bearer, DeviceKind, DeviceRow, Platform, PushToken, is_keepable};
-use crate::wire::http1::answer::json_response;
+use crate::store::accounts::query::{AccountQuery, AccountQueryResult, AccountsMessage};
+use crate::store::accounts::rows::{Caller, DeviceKind, DeviceRow, Platform, PushToken, is_storable_text};
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{Kind, ObjectWriter};
 
-use super::frame::object::{FlatObject, display_text};
+use super::frame::object::{FlatObject, decode_string_lossy};
 use super::mail::DeviceMail;
 
-pub use released::DeviceEndpoint;
+pub use crate::devices::compat::api::*;
+pub use legacy_endpoint::DeviceEndpoint;
 
 /// An HTTP endpoint of the device relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +80,7 @@ impl ApiRoute {
         }
     }
 
-    fn permits(self, bearer: &Bearer) -> bool {
+    fn permits(self, bearer: &Caller) -> bool {
         match self {
             Self::List => bearer.scopes.read,
             Self::Save | Self::Change | Self::Forget => bearer.scopes.write,
@@ -91,12 +92,12 @@ impl ApiRoute {
 
 /// HTTP error codes specific to this API.
 #[derive(Debug, Clone, Copy)]
-enum AccountCode {
+enum AccountErrorCode {
     Forbidden,
     Conflict,
 }
 
-impl WireCode for AccountCode {
+impl WireCode for AccountErrorCode {
     fn row(self) -> (&'static str, u16) {
         match self {
             Self::Forbidden => ("forbidden", 403),
@@ -127,7 +128,7 @@ pub enum RequestKind {
 
 impl UncheckedRequest {
     /// Creates a request with an empty body.
-    pub(super) fn of(route: ApiRoute, request: &Request<'_>) -> Self {
+    pub(super) fn for_route(route: ApiRoute, request: &Request<'_>) -> Self {
         Self { route, device: request.segment.and_then(DeviceId::parse), body: Vec::new() }
     }
 
@@ -141,33 +142,34 @@ impl UncheckedRequest {
     ///
     /// # Errors
     /// A response with status 403, 400 or 404, checked in that order.
-    pub fn check(&self, bearer: &Bearer) -> Result<AccountQuestion, Response> {
+    pub fn check(&self, bearer: &Caller) -> Result<AccountQuery, Response> {
         if !self.route.permits(bearer) {
             let detail =
                 "this API key does not permit this request; use a user token, or a key with the required scope";
-            return Err(Refusal::new(AccountCode::Forbidden, detail).response(Vec::new()));
+            return Err(Refusal::new(AccountErrorCode::Forbidden, detail).response(Vec::new()));
         }
         let user = bearer.user;
-        let device = || self.device.ok_or_else(no_device);
+        let device = || self.device.ok_or_else(device_not_found_response);
         match self.route {
-            ApiRoute::List | ApiRoute::Socket => Ok(AccountQuestion::Devices(user)),
-            ApiRoute::Logout => Ok(AccountQuestion::Revoke(bearer.credential)),
-            ApiRoute::Forget => Ok(AccountQuestion::ForgetDevice { user, device: device()? }),
+            ApiRoute::List | ApiRoute::Socket => Ok(AccountQuery::Devices(user)),
+            ApiRoute::Logout => Ok(AccountQuery::Revoke(bearer.credential)),
+            ApiRoute::Forget => Ok(AccountQuery::ForgetDevice { user, device: device()? }),
             ApiRoute::Save => {
-                let (device, kind, name) = self.read(
+                let (device, kind, name) = self.parse_body(
                     "required fields: id (UUID), type (desktop or mobile), name (up to 256 bytes)",
                     |body| {
-                        let kind = DeviceKind::of_word(&body.string("type")?)?;
+                        let kind = DeviceKind::from_name(&body.string("type")?)?;
                         Some((DeviceId::parse(&body.string("id")?)?, kind, parse_device_name(body)?))
                     },
                 )?;
-                Ok(AccountQuestion::SaveDevice { user, device, kind, name })
+                Ok(AccountQuery::SaveDevice { user, device, kind, name })
             }
             ApiRoute::Change => {
                 let (name, relay_enabled) =
-                    self.read("optional fields: name (up to 256 bytes), relayEnabled (boolean)", |body| {
-                        let name = if body.optional("name").is_some() { Some(parse_device_name(body)?) } else { None };
-                        let relay_enabled = match body.optional("relayEnabled").map(|value| value.kind) {
+                    self.parse_body("optional fields: name (up to 256 bytes), relayEnabled (boolean)", |body| {
+                        let name =
+                            if body.non_null_member("name").is_some() { Some(parse_device_name(body)?) } else { None };
+                        let relay_enabled = match body.non_null_member("relayEnabled").map(|value| value.kind) {
                             None => None,
                             Some(Kind::True) => Some(true),
                             Some(Kind::False) => Some(false),
@@ -175,24 +177,25 @@ impl UncheckedRequest {
                         };
                         Some((name, relay_enabled))
                     })?;
-                Ok(AccountQuestion::ChangeDevice { user, device: device()?, name, relay_enabled })
+                Ok(AccountQuery::ChangeDevice { user, device: device()?, name, relay_enabled })
             }
             ApiRoute::PushToken => {
-                let (device, token) = self.read(
+                let (device, token) = self.parse_body(
                     "required fields: deviceId (UUID), platform (ios or android), token (up to 4 KiB)",
                     |body| {
-                        let platform = Platform::of_word(&body.string("platform")?)?;
+                        let platform = Platform::from_name(&body.string("platform")?)?;
                         let token = body.string("token").filter(|token| !token.is_empty())?;
-                        let token = Some(token).filter(|token| is_keepable(token, DEVICE_TEXT_BYTES_MAX))?.into_owned();
+                        let token =
+                            Some(token).filter(|token| is_storable_text(token, DEVICE_TEXT_BYTES_MAX))?.into_owned();
                         Some((DeviceId::parse(&body.string("deviceId")?)?, PushToken { platform, token }))
                     },
                 )?;
-                Ok(AccountQuestion::SavePushToken { user, device, token })
+                Ok(AccountQuery::SavePushToken { user, device, token })
             }
         }
     }
 
-    fn read<T>(&self, wanted: &str, read: impl FnOnce(&FlatObject<'_>) -> Option<T>) -> Result<T, Response> {
+    fn parse_body<T>(&self, wanted: &str, read: impl FnOnce(&FlatObject<'_>) -> Option<T>) -> Result<T, Response> {
         let mut members = Vec::new();
         let body = FlatObject::read(&self.body, &mut members);
         body.and_then(|body| read(&body)).ok_or_else(|| {
@@ -202,15 +205,17 @@ impl UncheckedRequest {
 }
 
 fn parse_device_name(body: &FlatObject<'_>) -> Option<String> {
-    display_text(body.get("name")?).filter(|name| is_keepable(name, DEVICE_NAME_BYTES_MAX)).map(Cow::into_owned)
+    decode_string_lossy(body.get("name")?)
+        .filter(|name| is_storable_text(name, DEVICE_NAME_BYTES_MAX))
+        .map(Cow::into_owned)
 }
 
 /// Returns the kind of request that runs `question`.
 #[must_use]
-pub const fn kind_of(question: &AccountQuestion) -> RequestKind {
-    match question.plain() {
-        AccountQuestion::ForgetDevice { device, .. } => RequestKind::Forget(*device),
-        AccountQuestion::Revoke(_) => RequestKind::Logout,
+pub const fn request_kind(question: &AccountQuery) -> RequestKind {
+    match question.without_credential() {
+        AccountQuery::ForgetDevice { device, .. } => RequestKind::Forget(*device),
+        AccountQuery::Revoke(_) => RequestKind::Logout,
         _ => RequestKind::Plain,
     }
 }
@@ -218,72 +223,72 @@ pub const fn kind_of(question: &AccountQuestion) -> RequestKind {
 /// Returns the 401 response for a missing or invalid token or key.
 #[must_use]
 pub fn unauthorized() -> Response {
-    let mut response = refusal::refused_response(Refused::Unauthorized);
+    let mut response = refusal::rejection_response(Refused::Unauthorized);
     response.fields.insert(0, ("www-authenticate", Cow::Borrowed("Bearer")));
     response
 }
 
-fn no_device() -> Response {
+fn device_not_found_response() -> Response {
     Refusal::new(HttpCode::NotFound, "this account has no such device; see GET /api/devices").response(Vec::new())
 }
 
 /// Returns the 503 response for an unavailable database.
 #[must_use]
-pub fn busy() -> Response {
+pub fn unavailable_response() -> Response {
     Refusal::new(HttpCode::Busy, "the account database is unavailable or busy; retry later")
-        .response(refusal::come_back_later())
+        .response(refusal::retry_after_header())
 }
 
 /// Converts a database result to an HTTP response.
 #[must_use]
-pub fn respond(kind: RequestKind, answer: &AccountAnswer) -> Response {
+pub fn respond(kind: RequestKind, answer: &AccountQueryResult) -> Response {
     match (kind, answer) {
-        (_, AccountAnswer::Saved(device, is_new)) => {
-            json_response(if *is_new { 201 } else { 200 }, Vec::new(), device_json(device))
+        (_, AccountQueryResult::Saved(device, is_new)) => {
+            json_response(if *is_new { 201 } else { 200 }, Vec::new(), encode_device(device))
         }
-        (_, AccountAnswer::Changed(Some(device))) => json_response(200, Vec::new(), device_json(device)),
-        (_, AccountAnswer::Conflict(why)) => Refusal::new(AccountCode::Conflict, *why).response(Vec::new()),
-        (RequestKind::Logout, AccountAnswer::Found(_)) | (_, AccountAnswer::Found(true)) => {
+        (_, AccountQueryResult::Changed(Some(device))) => json_response(200, Vec::new(), encode_device(device)),
+        (_, AccountQueryResult::Conflict(why)) => Refusal::new(AccountErrorCode::Conflict, *why).response(Vec::new()),
+        (RequestKind::Logout, AccountQueryResult::Found(_)) | (_, AccountQueryResult::Found(true)) => {
             Response { status: 204, fields: Vec::new(), body: Cow::Borrowed(b""), close: false }
         }
-        (_, AccountAnswer::Changed(None) | AccountAnswer::Found(false)) => no_device(),
-        (_, AccountAnswer::Bearer(None)) => unauthorized(),
-        _ => busy(),
+        (_, AccountQueryResult::Changed(None) | AccountQueryResult::Found(false)) => device_not_found_response(),
+        (_, AccountQueryResult::Bearer(None)) => unauthorized(),
+        _ => unavailable_response(),
     }
 }
 
 /// Converts the accounts thread's output to an inter-core message. Device lists are serialized here, on that thread,
 /// because a long one would block a core.
 #[must_use]
-pub fn mail_of(told: AccountsTold) -> DeviceMail {
+pub fn to_device_mail(told: AccountsMessage) -> DeviceMail {
     match told {
-        AccountsTold::Answer(_, token, AccountAnswer::Devices(devices)) => {
-            DeviceMail::Listed(token, Box::new(json_response(200, Vec::new(), list_json(&devices))))
+        AccountsMessage::Answer(_, token, AccountQueryResult::Devices(devices)) => {
+            DeviceMail::Listed(token, Box::new(json_response(200, Vec::new(), encode_device_list(&devices))))
         }
         told => DeviceMail::Accounts(Box::new(told)),
     }
 }
 
-fn list_json(devices: &[DeviceRow]) -> Vec<u8> {
+fn encode_device_list(devices: &[DeviceRow]) -> Vec<u8> {
     let mut list = b"{\"devices\":[".to_vec();
     for (index, device) in devices.iter().enumerate() {
         list.extend_from_slice(if index == 0 { b"" } else { b"," });
-        list.extend_from_slice(&device_json(device));
+        list.extend_from_slice(&encode_device(device));
     }
     list.extend_from_slice(b"]}");
     list
 }
 
-fn device_json(device: &DeviceRow) -> Vec<u8> {
+fn encode_device(device: &DeviceRow) -> Vec<u8> {
     let truth = |value| if value { &b"true"[..] } else { b"false" };
     let mut json = ObjectWriter::with_capacity(256 + device.name.len());
     json.string("id", &device.id.to_string());
-    json.string("type", device.kind.word());
+    json.string("type", device.kind.as_str());
     json.string("name", &device.name);
     json.raw("relayEnabled", truth(device.relay_enabled));
     json.raw("visible", truth(device.visible));
     json.nullable("projectDirectory", device.project_directory.as_deref());
-    json.string("status", device.presence.word());
+    json.string("status", device.presence.as_str());
     match device.last_seen_at_ms {
         Some(at) => json.number("lastSeenAt", at),
         None => json.raw("lastSeenAt", b"null"),
@@ -300,21 +305,21 @@ mod tests {
     use crate::store::accounts::rows::Scopes;
 
     const DEVICE: &str = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
-    const USER: Bearer = Bearer {
+    const USER: Caller = Caller {
         user: UserId(Uuid::nil()),
         credential: CredentialId(Uuid::nil()),
         scopes: Scopes::ALL,
         is_signed_in: true,
     };
 
-    fn status(endpoint: DeviceEndpoint, bearer: &Bearer, body: &str) -> u16 {
+    fn validation_status(endpoint: DeviceEndpoint, bearer: &Caller, body: &str) -> u16 {
         let request = UncheckedRequest { route: endpoint.into(), device: DeviceId::parse(DEVICE), body: body.into() };
         request.check(bearer).map_or_else(|refused| refused.status, |_| 200)
     }
 
     #[test]
     fn permissions_are_checked_before_the_body_and_the_device_id() {
-        let key = Bearer { is_signed_in: false, scopes: Scopes { read: true, ..Scopes::default() }, ..USER };
+        let key = Caller { is_signed_in: false, scopes: Scopes { read: true, ..Scopes::default() }, ..USER };
         for (endpoint, of_key) in [
             (DeviceEndpoint::Save, 403),
             (DeviceEndpoint::Change, 403),
@@ -323,7 +328,7 @@ mod tests {
             (DeviceEndpoint::Logout, 403),
             (DeviceEndpoint::List, 200),
         ] {
-            assert_eq!(status(endpoint, &key, "x"), of_key, "{endpoint:?}");
+            assert_eq!(validation_status(endpoint, &key, "x"), of_key, "{endpoint:?}");
         }
         let nobodys = UncheckedRequest { route: ApiRoute::Change, device: None, body: b"x".to_vec() };
         assert_eq!(nobodys.check(&USER).unwrap_err().status, 400);
@@ -333,7 +338,11 @@ mod tests {
     #[test]
     fn bodies_with_invalid_fields_get_400() {
         let save = |id: &str, kind: &str, name: &str| {
-            status(DeviceEndpoint::Save, &USER, &format!(r#"{{"id":"{id}","type":"{kind}","name":"{name}"}}"#))
+            validation_status(
+                DeviceEndpoint::Save,
+                &USER,
+                &format!(r#"{{"id":"{id}","type":"{kind}","name":"{name}"}}"#),
+            )
         };
         assert_eq!(save(DEVICE, "desktop", &"n".repeat(256)), 200);
         assert_eq!(save(DEVICE, "mobile", "'; DROP TABLE device; --"), 200);
@@ -344,7 +353,7 @@ mod tests {
         assert_eq!(save(DEVICE, "mobile", "\\u0000"), 400);
         let token = |length: usize| {
             let body = format!(r#"{{"deviceId":"{DEVICE}","platform":"ios","token":"{}"}}"#, "t".repeat(length));
-            status(DeviceEndpoint::PushToken, &USER, &body)
+            validation_status(DeviceEndpoint::PushToken, &USER, &body)
         };
         assert_eq!([0, 1, 4096, 4097].map(token), [400, 200, 200, 400]);
         for (body, expected) in [
@@ -354,7 +363,7 @@ mod tests {
             (r#"{"relayEnabled":0}"#, 400),
             (r#"{"name":"a","name":"a"}"#, 400),
         ] {
-            assert_eq!(status(DeviceEndpoint::Change, &USER, body), expected, "{body}");
+            assert_eq!(validation_status(DeviceEndpoint::Change, &USER, body), expected, "{body}");
         }
     }
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::limits::DeviceLimits;
-use crate::protocol::moment::{Moment, milliseconds};
+use crate::protocol::moment::{Moment, unix_millis};
 use crate::store::accounts::ids::UserId;
-use crate::store::accounts::question::AccountQuestion;
+use crate::store::accounts::query::AccountQuery;
 
 use super::mail::{Address, DeviceMail, OutgoingMail, SocketCommand};
-use super::questions::{PendingQuestion, Questions};
+use super::pending_queries::{PendingQueries, PendingQuery};
 use super::shared::DevicesShared;
 
 /// The current time, shared state, and the queues for outgoing messages and database queries.
@@ -18,7 +18,7 @@ use super::shared::DevicesShared;
 pub struct OwnerContext<'a> {
     at: Moment,
     shared: &'a DevicesShared,
-    questions: &'a mut Questions,
+    questions: &'a mut PendingQueries,
     outgoing: &'a mut OutgoingMail,
 }
 
@@ -27,7 +27,7 @@ impl<'a> OwnerContext<'a> {
     pub fn new(
         at: Moment,
         shared: &'a DevicesShared,
-        questions: &'a mut Questions,
+        questions: &'a mut PendingQueries,
         outgoing: &'a mut OutgoingMail,
     ) -> Self {
         Self { at, shared, questions, outgoing }
@@ -42,7 +42,7 @@ impl<'a> OwnerContext<'a> {
     /// Returns the wall-clock time in milliseconds since 1970.
     #[must_use]
     pub fn epoch_ms(&self) -> u64 {
-        milliseconds(self.at.time)
+        unix_millis(self.at.time)
     }
 
     /// Returns the state that all cores share.
@@ -58,12 +58,12 @@ impl<'a> OwnerContext<'a> {
     }
 
     /// Sends a command to one connection.
-    pub fn tell(&mut self, to: Address, command: SocketCommand) {
+    pub fn send_command(&mut self, to: Address, command: SocketCommand) {
         self.outgoing.push_back((to.core, DeviceMail::Tell(to.conn, command)));
     }
 
     /// Broadcasts a frame to the account's connections on `cores`, skipping `except`.
-    pub fn tell_all(
+    pub fn broadcast(
         &mut self,
         user: UserId,
         cores: impl Iterator<Item = CoreId>,
@@ -79,7 +79,7 @@ impl<'a> OwnerContext<'a> {
     }
 
     /// Queues a database query.
-    pub fn ask(&mut self, pending: PendingQuestion, question: AccountQuestion) {
-        self.questions.ask(self.at.now, pending, question);
+    pub fn submit_query(&mut self, pending: PendingQuery, question: AccountQuery) {
+        self.questions.submit(self.at.now, pending, question);
     }
 }

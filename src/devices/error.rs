@@ -1,11 +1,12 @@
 //! Error codes for registrations, frames and calls, and WebSocket close codes (`docs/reference/protocol-devices.md`).
 
+pub use crate::devices::compat::error::*;
 use crate::ops::metrics::Ending;
-use crate::store::accounts::question::{AccountFault, PolicyFault};
+use crate::store::accounts::query::{AccountQueryError, PolicyError};
 
 /// Why a registration is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RegistrationFault {
+pub enum RegistrationError {
     /// The first frame was late or not a `register` frame.
     Required,
     /// The relay is shutting down.
@@ -15,7 +16,7 @@ pub enum RegistrationFault {
     /// The API key lacks the `read` scope.
     Forbidden,
     /// The version policy cannot be loaded.
-    Policy(PolicyFault),
+    Policy(PolicyError),
     /// The protocol version is missing or too old.
     UpdateRequired,
     /// The protocol version is malformed.
@@ -23,7 +24,7 @@ pub enum RegistrationFault {
     /// The device id is missing or invalid.
     DeviceId,
     /// The database lookup failed.
-    Database(AccountFault),
+    Database(AccountQueryError),
     /// The device does not exist.
     NotFound,
     /// The device belongs to another account.
@@ -38,10 +39,10 @@ pub enum RegistrationFault {
     Resume,
 }
 
-impl RegistrationFault {
+impl RegistrationError {
     /// Returns the error code and message.
     #[must_use]
-    pub const fn words(self) -> (&'static str, &'static str) {
+    pub const fn code_and_message(self) -> (&'static str, &'static str) {
         match self {
             Self::Required => ("registrationRequired", "send a register frame first, promptly after connecting"),
             Self::Draining => ("relayDraining", "the relay is shutting down: connect again"),
@@ -49,11 +50,11 @@ impl RegistrationFault {
                 ("invalidClientType", "set clientType or the X-Client-Type header to desktop or mobile")
             }
             Self::Forbidden => ("forbidden", "this API key needs the read scope to register a device"),
-            Self::Policy(PolicyFault::Unavailable) => (
+            Self::Policy(PolicyError::Unavailable) => (
                 "relayProtocolPolicyUnavailable",
                 "the relay cannot read its AEP_DEVICE_POLICY file; contact the relay's operator",
             ),
-            Self::Policy(PolicyFault::Invalid) => (
+            Self::Policy(PolicyError::Invalid) => (
                 "invalidRelayProtocolPolicy",
                 "the relay's AEP_DEVICE_POLICY file is invalid; contact the relay's operator",
             ),
@@ -62,10 +63,10 @@ impl RegistrationFault {
             }
             Self::Version => ("invalidRelayProtocolVersion", "relayProtocolVersion must be a string such as 1.0"),
             Self::DeviceId => ("invalidDeviceId", "deviceId must be a UUID"),
-            Self::Database(AccountFault::Unreachable) => {
+            Self::Database(AccountQueryError::Unreachable) => {
                 ("deviceValidationUnavailable", "the account database is unavailable or busy; retry later")
             }
-            Self::Database(AccountFault::Query) => {
+            Self::Database(AccountQueryError::Query) => {
                 ("validation_db_error", "the account database returned an error; retry later")
             }
             Self::NotFound => ("deviceNotFound", "unknown device; add it with POST /api/devices first"),
@@ -97,7 +98,7 @@ impl RegistrationFault {
 
 /// Why a frame is rejected. The connection stays open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FrameFault {
+pub enum FrameErrorCode {
     /// The frame is malformed.
     Frame,
     /// The sender may not send this frame.
@@ -108,10 +109,10 @@ pub enum FrameFault {
     Payload,
 }
 
-impl FrameFault {
+impl FrameErrorCode {
     /// Returns the error code and message.
     #[must_use]
-    pub const fn words(self) -> (&'static str, &'static str) {
+    pub const fn code_and_message(self) -> (&'static str, &'static str) {
         match self {
             Self::Frame => ("invalidFrame", "the frame is not a valid JSON object, or a field is missing or invalid"),
             Self::Forbidden => ("forbidden", "this device or API key is not allowed to send this frame"),
@@ -123,7 +124,7 @@ impl FrameFault {
 
 /// Why the relay itself fails a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallFault {
+pub enum CallError {
     /// The desktop already has an open call with this id.
     Repeated,
     /// The desktop is offline.
@@ -136,10 +137,10 @@ pub enum CallFault {
     Limited,
 }
 
-impl CallFault {
+impl CallError {
     /// Returns the error code, the message, and whether the call is safe to retry.
     #[must_use]
-    pub const fn row(self) -> (i32, &'static str, bool) {
+    pub const fn error_details(self) -> (i32, &'static str, bool) {
         match self {
             Self::Repeated => (-32600, "A call with this id is already in progress", false),
             Self::Offline => (-32010, "Desktop is offline", true),
@@ -174,7 +175,7 @@ pub enum DeviceClose {
 impl DeviceClose {
     /// Returns the close code and reason.
     #[must_use]
-    pub const fn row(self) -> (u16, &'static str) {
+    pub const fn code_and_reason(self) -> (u16, &'static str) {
         match self {
             Self::Hidden => (1000, "hidden"),
             Self::Replaced => (4001, "replaced"),
@@ -189,7 +190,7 @@ impl DeviceClose {
 
     /// Returns the outcome to record if queued output is dropped, or `None` if that output is sent first.
     #[must_use]
-    pub const fn cuts(self) -> Option<Ending> {
+    pub const fn forced_disconnect_outcome(self) -> Option<Ending> {
         match self {
             Self::Conflict => Some(Ending::Conflict),
             Self::Slow => Some(Ending::SlowConsumer),
@@ -207,10 +208,10 @@ mod tests {
     fn close_codes_are_valid_on_the_wire() {
         use DeviceClose::{Conflict, Disabled, Draining, Forgotten, Hidden, Replaced, Revoked, Slow};
         for close in [Hidden, Replaced, Conflict, Forgotten, Revoked, Disabled, Draining, Slow] {
-            assert!(CloseCode::from_wire(close.row().0).is_some(), "{close:?}");
+            assert!(CloseCode::from_wire(close.code_and_reason().0).is_some(), "{close:?}");
         }
         for fault in
-            [RegistrationFault::Draining, RegistrationFault::Required, RegistrationFault::Policy(PolicyFault::Invalid)]
+            [RegistrationError::Draining, RegistrationError::Required, RegistrationError::Policy(PolicyError::Invalid)]
         {
             assert!(CloseCode::from_wire(fault.close_code()).is_some(), "{fault:?}");
         }

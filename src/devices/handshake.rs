@@ -2,10 +2,10 @@
 
 use crate::protocol::Request;
 use crate::store::accounts::ids::DeviceId;
-use crate::store::accounts::rows::{Bearer, DeviceKind};
+use crate::store::accounts::rows::{Caller, DeviceKind};
 use crate::wire::json::MemberSpan;
 
-use super::error::RegistrationFault;
+use super::error::RegistrationError;
 use super::frame::object::FlatObject;
 use super::mail::{Address, Registration};
 
@@ -21,12 +21,12 @@ pub struct ClientHeaders {
 impl ClientHeaders {
     /// Reads the settings from a request.
     #[must_use]
-    pub fn of(request: &Request<'_>) -> Self {
+    pub fn from_request(request: &Request<'_>) -> Self {
         let text = |name| request.head.field(name).and_then(|value| std::str::from_utf8(value).ok());
         // Browsers cannot set headers on a WebSocket.
         let query = request.target.first("clientType").and_then(Result::ok);
         Self {
-            kind: text("x-client-type").or(query.as_deref()).and_then(DeviceKind::of_word),
+            kind: text("x-client-type").or(query.as_deref()).and_then(DeviceKind::from_name),
             target: text("x-target-desktop-device-id").and_then(DeviceId::parse),
         }
     }
@@ -36,24 +36,24 @@ impl ClientHeaders {
     ///
     /// # Errors
     /// The frame is not a `register` frame, the client type is unknown, or the `read` scope is missing.
-    pub fn registration(
+    pub fn parse_registration(
         self,
         at: Address,
-        bearer: Bearer,
+        bearer: Caller,
         text: &[u8],
         members: &mut Vec<MemberSpan>,
-    ) -> Result<Registration, RegistrationFault> {
-        let frame = FlatObject::read(text, members).ok_or(RegistrationFault::Required)?;
+    ) -> Result<Registration, RegistrationError> {
+        let frame = FlatObject::read(text, members).ok_or(RegistrationError::Required)?;
         if frame.string("type").as_deref() != Some("register") {
-            return Err(RegistrationFault::Required);
+            return Err(RegistrationError::Required);
         }
-        let kind = self.kind.or_else(|| DeviceKind::of_word(&frame.string("clientType")?));
-        let kind = kind.ok_or(RegistrationFault::ClientType)?;
+        let kind = self.kind.or_else(|| DeviceKind::from_name(&frame.string("clientType")?));
+        let kind = kind.ok_or(RegistrationError::ClientType)?;
         if !bearer.scopes.read {
-            return Err(RegistrationFault::Forbidden);
+            return Err(RegistrationError::Forbidden);
         }
         let text = |name| {
-            let value = frame.optional(name)?;
+            let value = frame.non_null_member(name)?;
             Some(value.string().unwrap_or_default().into_owned())
         };
         let device = |name| text(name).map(|text| DeviceId::parse(&text).unwrap_or(DeviceId::NIL));

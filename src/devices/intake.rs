@@ -8,7 +8,7 @@ use crate::limits::{ALLOWANCE_BYTES, DEVICE_BODY_BYTES_MAX};
 use crate::protocol::shares::DEVICES;
 
 use super::Devices;
-use super::error::RegistrationFault;
+use super::error::RegistrationError;
 use super::frame::large::{LARGE_BYTES, LargeFrame};
 use super::frame::{Content, FrameRejection, InvalidField, ParsedFrame, Sender, TextEdit, parse_frame};
 use super::mail::{Address, DeviceMail, Registration};
@@ -19,23 +19,23 @@ const LARGE_SLICES_PER_TURN: usize = 4;
 
 impl Devices {
     pub(super) fn receive(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, message: Message<'_>) -> Flow {
-        if let Some((headers, bearer)) = self.sockets.newcomer(conn) {
+        if let Some((headers, bearer)) = self.sockets.unregistered_client(conn) {
             let at = Address { core: self.core, conn };
             let registration = match message {
-                _ if self.is_draining => Err(RegistrationFault::Draining),
-                Message::TooLarge => Err(RegistrationFault::Required),
-                Message::Text(text) => headers.registration(at, bearer, &text, &mut self.members),
+                _ if self.is_draining => Err(RegistrationError::Draining),
+                Message::TooLarge => Err(RegistrationError::Required),
+                Message::Text(text) => headers.parse_registration(at, bearer, &text, &mut self.members),
             };
             return match registration {
                 Ok(registration) => self.register(out, registration),
                 Err(fault) => {
-                    self.sockets.refuse(out.outbox(), conn, fault);
+                    self.sockets.reject_registration(out.outbox(), conn, fault);
                     Flow::Continue
                 }
             };
         }
         let Message::Text(text) = message else { return Flow::Continue };
-        let Some(sender) = self.sockets.charge(out.outbox(), conn, &text, &mut self.members) else {
+        let Some(sender) = self.sockets.apply_rate_limit(out.outbox(), conn, &text, &mut self.members) else {
             return Flow::Continue;
         };
         if text.len() > LARGE_BYTES {
@@ -55,7 +55,7 @@ impl Devices {
             kind,
             may_send: bearer.scopes.rpc && bearer.scopes.read && bearer.scopes.write,
             has_target: target.is_some(),
-            tag: self.shared.tag_of(bearer.user, device),
+            tag: self.shared.route_tag(bearer.user, device),
         };
         self.sockets.register(out.outbox(), at.conn, sender);
         let owner = self.shared.owners.owner_of(bearer.user.0.as_bytes());
@@ -73,21 +73,21 @@ impl Devices {
     ) -> Flow {
         match read {
             Err(rejection) => {
-                self.sockets.answer(out.outbox(), conn, &message::frame_rejection(&rejection));
+                self.sockets.send_reply(out.outbox(), conn, &message::encode_frame_rejection(&rejection));
                 Flow::Continue
             }
             Ok((Content::Nothing, _)) => Flow::Continue,
             Ok((Content::Heartbeat, _)) => {
-                self.sockets.answer(out.outbox(), conn, message::PONG);
+                self.sockets.send_reply(out.outbox(), conn, message::PONG);
                 self.forward_to_owner(out, conn, (Content::Heartbeat, Vec::new()))
             }
             Ok((content @ Content::Interest(..), _)) => self.forward_to_owner(out, conn, (content, Vec::new())),
             // The frame stays in memory until the database responds, so it must be small.
             Ok((Content::Note(..), _)) if text.len() > DEVICE_BODY_BYTES_MAX => {
-                self.sockets.answer(
+                self.sockets.send_reply(
                     out.outbox(),
                     conn,
-                    &message::frame_rejection(&InvalidField::NOTE_TOO_LARGE.into()),
+                    &message::encode_frame_rejection(&InvalidField::NOTE_TOO_LARGE.into()),
                 );
                 Flow::Continue
             }

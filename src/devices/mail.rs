@@ -15,13 +15,13 @@ use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, CoreId, Group, Mail, Response};
 use crate::protocol::shares::DEVICES;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
-use crate::store::accounts::question::{AccountQuestion, AccountsTold};
-use crate::store::accounts::rows::{Bearer, DeviceKind, Scopes};
+use crate::store::accounts::query::{AccountQuery, AccountsMessage};
+use crate::store::accounts::rows::{Caller, DeviceKind, Scopes};
 use crate::store::accounts::secret::SecretHash;
 
-use super::error::{DeviceClose, RegistrationFault};
+use super::error::{DeviceClose, RegistrationError};
 use super::frame::Content;
-use super::timeline::TimelineUpdate;
+use super::update_queue::TimelineUpdate;
 
 /// Messages to send, with their destinations.
 pub type OutgoingMail = VecDeque<(CoreId, DeviceMail)>;
@@ -40,8 +40,8 @@ pub struct Address {
 pub struct Registration {
     /// The connection.
     pub at: Address,
-    /// The caller, or [`Bearer::UNKNOWN`] if the lookup failed.
-    pub bearer: Bearer,
+    /// The caller, or [`Caller::UNKNOWN`] if the lookup failed.
+    pub bearer: Caller,
     /// The declared client type.
     pub kind: DeviceKind,
     /// The device id. Nil if missing or invalid.
@@ -65,7 +65,7 @@ impl Registration {
 /// Returns the private id of a listen-only connection. Under this id it has its own route and resume token, so it
 /// cannot replace the device, change its presence, or receive its calls and replies.
 pub(super) fn listener_id(device: DeviceId, credential: CredentialId) -> DeviceId {
-    DeviceId(SecretHash::of([device.0.into_bytes(), credential.0.into_bytes()].as_flattened()).prefix())
+    DeviceId(SecretHash::from_secret([device.0.into_bytes(), credential.0.into_bytes()].as_flattened()).prefix())
 }
 
 /// A validated, authorized HTTP request.
@@ -76,7 +76,7 @@ pub struct AccountRequest {
     /// The account.
     pub user: UserId,
     /// The query to run.
-    pub question: AccountQuestion,
+    pub question: AccountQuery,
 }
 
 /// An owner's command to a connection.
@@ -85,7 +85,7 @@ pub enum SocketCommand {
     /// Completes the registration and sends these frames.
     Registered(Vec<Vec<u8>>),
     /// Refuses the registration.
-    Refused(RegistrationFault),
+    Refused(RegistrationError),
     /// Sends a frame.
     Text(Vec<u8>),
     /// Sets a phone's leased session and expiry. `None` ends the lease and drops the queued updates.
@@ -144,7 +144,7 @@ pub enum DeviceMail {
     /// Owner → core: an HTTP response.
     Respond(ConnId, Box<Response>),
     /// Accounts thread → core: a result or a revocation.
-    Accounts(Box<AccountsTold>),
+    Accounts(Box<AccountsMessage>),
     /// Accounts thread → core: a query's token and the serialized device list.
     Listed(u64, Box<Response>),
 }

@@ -6,7 +6,7 @@ use crate::store::accounts::ids::DeviceId;
 use crate::store::accounts::rows::Presence;
 use crate::wire::json::ObjectWriter;
 
-use super::error::{CallFault, RegistrationFault};
+use super::error::{CallError, RegistrationError};
 use super::frame::{CallId, FrameError, FrameRejection};
 
 /// The reply to a heartbeat.
@@ -42,7 +42,7 @@ impl Registered<'_> {
     }
 }
 
-fn error((code, message): (&str, &str), id: Option<&CallId>) -> Vec<u8> {
+fn encode_error((code, message): (&str, &str), id: Option<&CallId>) -> Vec<u8> {
     let mut frame = ObjectWriter::with_capacity(128);
     frame.string("type", "error");
     frame.string("code", code);
@@ -55,22 +55,22 @@ fn error((code, message): (&str, &str), id: Option<&CallId>) -> Vec<u8> {
 
 /// Encodes the error for a refused registration.
 #[must_use]
-pub fn registration_error(fault: RegistrationFault) -> Vec<u8> {
-    error(fault.words(), None)
+pub fn registration_error(fault: RegistrationError) -> Vec<u8> {
+    encode_error(fault.code_and_message(), None)
 }
 
 /// Encodes the error for a rejected frame.
 #[must_use]
 pub fn frame_error(refused: &FrameError) -> Vec<u8> {
-    error(refused.fault.words(), refused.id.as_ref())
+    encode_error(refused.fault.code_and_message(), refused.id.as_ref())
 }
 
 /// Encodes the error for a rejected frame. For an invalid payload, it names the field and its rule.
-pub(super) fn frame_rejection(rejection: &FrameRejection) -> Vec<u8> {
+pub(super) fn encode_frame_rejection(rejection: &FrameRejection) -> Vec<u8> {
     let Some(field) = rejection.field else { return frame_error(&rejection.error) };
     let mut frame = ObjectWriter::with_capacity(192);
     frame.string("type", "error");
-    frame.string("code", rejection.error.fault.words().0);
+    frame.string("code", rejection.error.fault.code_and_message().0);
     frame.string("message", &format!("{} {}", field.name, field.rule));
     frame.string("field", field.name);
     frame.finish()
@@ -78,8 +78,8 @@ pub(super) fn frame_rejection(rejection: &FrameRejection) -> Vec<u8> {
 
 /// Encodes the reply to a call that the relay fails.
 #[must_use]
-pub fn call_error(id: &CallId, fault: CallFault) -> Vec<u8> {
-    let (code, message, retryable) = fault.row();
+pub fn call_error(id: &CallId, fault: CallError) -> Vec<u8> {
+    let (code, message, retryable) = fault.error_details();
     let mut error = ObjectWriter::with_capacity(80);
     error.raw("code", code.to_string().as_bytes());
     error.string("message", message);
@@ -92,7 +92,7 @@ pub fn call_error(id: &CallId, fault: CallFault) -> Vec<u8> {
     frame.finish()
 }
 
-fn event(kind: &str, payload: ObjectWriter) -> Vec<u8> {
+fn encode_event(kind: &str, payload: ObjectWriter) -> Vec<u8> {
     let payload = payload.finish();
     let mut frame = ObjectWriter::with_capacity(payload.len() + 80);
     frame.string("type", "event");
@@ -106,14 +106,14 @@ fn event(kind: &str, payload: ObjectWriter) -> Vec<u8> {
 pub fn device_status(device: DeviceId, presence: Presence, instance: Uuid) -> Vec<u8> {
     let (status, reason) = match presence {
         Presence::Offline => ("disconnected", Some("reconnect_timeout")),
-        there => (there.word(), None),
+        there => (there.as_str(), None),
     };
     let mut payload = ObjectWriter::with_capacity(192);
     payload.string("deviceId", &device.to_string());
     payload.string("status", status);
     payload.optional("reason", reason);
     payload.string("relayInstanceId", &instance.to_string());
-    event("device-status", payload)
+    encode_event("device-status", payload)
 }
 
 /// Encodes `device-unlinked`, which reports a deleted device.
@@ -121,7 +121,7 @@ pub fn device_status(device: DeviceId, presence: Presence, instance: Uuid) -> Ve
 pub fn device_unlinked(device: DeviceId) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(64);
     payload.string("deviceId", &device.to_string());
-    event("device-unlinked", payload)
+    encode_event("device-unlinked", payload)
 }
 
 /// The lease state of a session, as sent to its desktop.
@@ -152,7 +152,7 @@ impl InterestState<'_> {
         payload.string("authorizationGeneration", self.authorization);
         payload.number("revision", self.revision);
         payload.string("relayInstanceId", &self.instance.to_string());
-        event("chat:timeline-interest-updated", payload)
+        encode_event("chat:timeline-interest-updated", payload)
     }
 }
 
@@ -160,7 +160,7 @@ impl InterestState<'_> {
 mod tests {
     use super::*;
 
-    fn text(bytes: &[u8]) -> &str {
+    fn as_text(bytes: &[u8]) -> &str {
         std::str::from_utf8(bytes).unwrap()
     }
 
@@ -172,24 +172,26 @@ mod tests {
             Registered { session: instance, resume_token: Some("t"), expires_at_ms: 5, instance, generation: 1 };
         let nil = "00000000-0000-0000-0000-000000000000";
         assert_eq!(
-            text(&registered.encode()),
+            as_text(&registered.encode()),
             format!(
                 r#"{{"type":"registered","sessionId":"{nil}","resumeToken":"t","expiresAt":5,"relayInstanceId":"{nil}","generation":1}}"#
             )
         );
         assert!(
-            text(&Registered { resume_token: None, ..registered }.encode())
+            as_text(&Registered { resume_token: None, ..registered }.encode())
                 .starts_with(r#"{"type":"resumed","sessionId""#)
         );
         assert_eq!(
-            text(&device_status(device, Presence::Offline, instance)),
+            as_text(&device_status(device, Presence::Offline, instance)),
             format!(
                 r#"{{"type":"event","eventType":"device-status","payload":{{"deviceId":"ffffffff-ffff-ffff-ffff-ffffffffffff","status":"disconnected","reason":"reconnect_timeout","relayInstanceId":"{nil}"}}}}"#
             )
         );
-        assert!(text(&device_status(device, Presence::Connected, instance)).contains(r#""status":"connected","relay"#));
+        assert!(
+            as_text(&device_status(device, Presence::Connected, instance)).contains(r#""status":"connected","relay"#)
+        );
         assert_eq!(
-            text(&registration_error(RegistrationFault::Draining)),
+            as_text(&registration_error(RegistrationError::Draining)),
             r#"{"type":"error","code":"relayDraining","message":"the relay is shutting down: connect again"}"#
         );
     }

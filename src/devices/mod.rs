@@ -3,14 +3,15 @@
 //! Desktops run agents, and phones watch and control them. The relay registers devices, routes calls and replies,
 //! reports presence, and sends each phone the updates of the session that it displays.
 //!
-//! Every core runs two components. [`sockets`] holds the core's connections. [`owner`] holds the state of the accounts
+//! Every core runs two components. [`sockets`] holds the core's connections. [`owner_and_context`] holds the state of the accounts
 //! whose ids hash to the core. The two components exchange the messages defined in [`mail`]. A message between
 //! components on the same core is handled immediately, without queueing. HTTP requests ([`api`]) and registrations
-//! query the account database ([`questions`]) without blocking.
+//! query the account database ([`pending_queries`]) without blocking.
 //!
 //! This file implements [`Protocol`] and passes each message to its component.
 
 pub mod api;
+mod compat;
 pub mod context;
 pub mod error;
 pub mod frame;
@@ -19,13 +20,13 @@ mod intake;
 pub mod mail;
 pub mod message;
 pub mod owner;
-pub mod questions;
+pub mod pending_queries;
 pub mod secrets;
 pub mod shared;
 #[cfg(test)]
 mod simulation;
 pub mod sockets;
-pub mod timeline;
+pub mod update_queue;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
@@ -33,15 +34,16 @@ use std::sync::{Arc, LazyLock};
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Message, Outbox, Post, Response, Undone, Verdict, Work,
+    ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Message, Outbox, Post, Response, UnprocessedBytes,
+    Verdict, Work,
 };
 use crate::limits::DEVICE_BODY_BYTES_MAX;
-use crate::ops::auth::presented;
+use crate::ops::auth::presented_token;
 use crate::ops::metrics::{CoreMetrics, PushOutcome};
 use crate::protocol::binding::accept_websocket;
-use crate::protocol::body::{BodyKind, BodyRefusal};
-use crate::protocol::by_conn::ByConn;
-use crate::protocol::inflow::{Inflow, InflowLimits};
+use crate::protocol::body::{BodyKind, BodyRejection};
+use crate::protocol::conn_map::ConnMap;
+use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
 use crate::protocol::leased::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
@@ -52,14 +54,15 @@ use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::ids::{CredentialId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
-use crate::store::accounts::question::{AccountAnswer, AccountQuestion, AccountsTold};
-use crate::store::accounts::rows::Bearer;
+use crate::store::accounts::query::{AccountQuery, AccountQueryResult, AccountsMessage};
+use crate::store::accounts::rows::Caller;
 use crate::store::accounts::secret::SecretHash;
 use crate::store::push::{Push, PushContent};
 use crate::wire::json::{MemberSpan, ObjectWriter};
 use crate::wire::url::Target;
 
 use api::{ApiRoute, DeviceEndpoint, UncheckedRequest};
+pub use compat::root::*;
 use context::OwnerContext;
 use error::DeviceClose;
 use frame::Sender;
@@ -67,36 +70,36 @@ use frame::large::LargeFrame;
 use handshake::ClientHeaders;
 use mail::{AccountRequest, Address, DeviceMail, DeviceOutput, OutgoingMail};
 use owner::AccountOwner;
-use questions::{PendingQuestion, Questions};
+use pending_queries::{PendingQueries, PendingQuery};
 use shared::DevicesShared;
 use sockets::Sockets;
 
 /// Limits the deliveries to connections per event loop iteration.
-const PACE: InflowLimits = InflowLimits { work_per_iteration: 8192, large_bytes: 1 << 20 };
+const PACE: IterationLimits = IterationLimits { work_per_iteration: 8192, large_bytes: 1 << 20 };
 
 /// The database query that identifies a caller.
 #[derive(Debug)]
 struct DeviceLogin {
-    question: AccountQuestion,
+    question: AccountQuery,
     jwt: JwtDetails,
 }
 
 impl DeviceLogin {
     /// Returns the query for a request's user token or API key, if it has one.
-    fn of_token(route: ApiRoute, request: &Request<'_>) -> Option<Self> {
+    fn from_token(route: ApiRoute, request: &Request<'_>) -> Option<Self> {
         // Browsers cannot set headers on a WebSocket.
         let query = (route == ApiRoute::Socket).then(|| request.target.first("access_token")).flatten();
         let query = query.and_then(Result::ok).filter(|token: &Cow<'_, str>| !token.is_empty());
-        let token = presented(request.head.field("authorization"), query.as_deref())?;
-        Some(Self { question: AccountQuestion::Bearer(SecretHash::of(token)), jwt: JwtDetails::default() })
+        let token = presented_token(request.head.field("authorization"), query.as_deref())?;
+        Some(Self { question: AccountQuery::Bearer(SecretHash::from_secret(token)), jwt: JwtDetails::default() })
     }
 
     /// Returns the query for the account that a JWT names, if any.
-    fn of_jwt(principal: &Principal) -> Option<Self> {
+    fn from_jwt(principal: &Principal) -> Option<Self> {
         let account = principal.account.as_ref()?;
         let credential = CredentialId(uuid::Uuid::from_bytes(account.token_id));
         let question =
-            AccountQuestion::SignIn { account: account.name.clone(), credential, expires_ms: account.expires_ms };
+            AccountQuery::SignIn { account: account.name.clone(), credential, expires_ms: account.expires_ms };
         Some(Self { question, jwt: JwtDetails { issued_ms: account.issued_ms, id: account.jwt_id.clone() } })
     }
 }
@@ -108,9 +111,9 @@ pub struct Devices {
     shared: Arc<DevicesShared>,
     sockets: Sockets,
     owner: AccountOwner,
-    questions: Questions,
+    questions: PendingQueries,
     /// Requests whose body is being read, with the query that identifies their caller.
-    bodies: ByConn<(DeviceLogin, UncheckedRequest)>,
+    bodies: ConnMap<(DeviceLogin, UncheckedRequest)>,
     /// Requests that await a response.
     requests: BTreeSet<ConnId>,
     /// Frames that are parsed over several event loop iterations.
@@ -118,7 +121,7 @@ pub struct Devices {
     /// Connections with a frame that is held back by backpressure.
     held: VecDeque<ConnId>,
     /// Output for this core's connections, in order.
-    inflow: Inflow<DeviceOutput>,
+    inflow: InboundQueue<DeviceOutput>,
     outgoing: OutgoingMail,
     /// Scratch space for parsing frames.
     members: Vec<MemberSpan>,
@@ -136,12 +139,12 @@ impl Devices {
             core,
             sockets: Sockets::new(core, Arc::clone(&shared)),
             owner: AccountOwner::default(),
-            questions: Questions::new(core, accounts, limits.validation_time),
-            bodies: ByConn::default(),
+            questions: PendingQueries::new(core, accounts, limits.validation_time),
+            bodies: ConnMap::default(),
             requests: BTreeSet::new(),
             large_frames: VecDeque::new(),
             held: VecDeque::new(),
-            inflow: Inflow::new(PACE),
+            inflow: InboundQueue::new(PACE),
             outgoing: OutgoingMail::new(),
             members: Vec::new(),
             drain_deadline: None,
@@ -152,19 +155,19 @@ impl Devices {
 
     /// Prepares for one term of the lease. Its query tokens are unique, so that late answers to an earlier term's
     /// queries are ignored.
-    pub(crate) fn in_term(mut self, term: u64) -> Self {
+    pub(crate) fn for_lease_term(mut self, term: u64) -> Self {
         self.questions.skip_tokens_below(term << 40);
         self.owner.expect_successor();
         self
     }
 
     #[cfg(test)]
-    fn check_empty(&self) {
+    fn assert_empty(&self) {
         assert!(self.is_quiescent() && self.sockets.is_empty(), "{:?}", self.sockets);
-        self.owner.check_empty();
+        self.owner.assert_empty();
     }
 
-    fn owner(&mut self, out: &dyn Outbox) -> (&mut AccountOwner, OwnerContext<'_>) {
+    fn owner_and_context(&mut self, out: &dyn Outbox) -> (&mut AccountOwner, OwnerContext<'_>) {
         let at = Moment { now: out.now(), time: out.time_of_day() };
         (&mut self.owner, OwnerContext::new(at, &self.shared, &mut self.questions, &mut self.outgoing))
     }
@@ -180,14 +183,14 @@ impl Devices {
                 if to == self.core {
                     self.handle_mail(out.outbox(), to, mail);
                 } else {
-                    post(out, to, mail);
+                    send_to_core(out, to, mail);
                 }
             }
             if !self.deliver_output(out.outbox()) {
                 break;
             }
         }
-        let undone = Undone { ingest: 0, fanout: self.inflow.bytes() };
+        let undone = UnprocessedBytes { ingest: 0, fanout: self.inflow.bytes() };
         out.outbox().tell_undone(DEVICES.group, undone);
     }
 
@@ -196,36 +199,36 @@ impl Devices {
         let address = |conn| Address { core: from, conn };
         match mail {
             DeviceMail::Register(registration) => {
-                let (owner, mut context) = self.owner(out);
+                let (owner, mut context) = self.owner_and_context(out);
                 owner.register(&mut context, registration);
             }
             DeviceMail::Frame { conn, user, device, content, text } => {
-                let (owner, mut context) = self.owner(out);
-                if !owner.hear(&mut context, (user, device), address(conn), content, text) {
+                let (owner, mut context) = self.owner_and_context(out);
+                if !owner.handle_frame(&mut context, (user, device), address(conn), content, text) {
                     self.metrics().device_replies_ignored.increment();
                 }
             }
             DeviceMail::Leave { conn, user, device } => {
-                let (owner, mut context) = self.owner(out);
-                owner.leave(&mut context, user, device, address(conn));
+                let (owner, mut context) = self.owner_and_context(out);
+                owner.handle_disconnect(&mut context, user, device, address(conn));
             }
             DeviceMail::Request(request) => {
-                let (owner, mut context) = self.owner(out);
-                owner.request(&mut context, *request);
+                let (owner, mut context) = self.owner_and_context(out);
+                owner.start_request(&mut context, *request);
             }
             DeviceMail::Accounts(told) => match *told {
-                AccountsTold::Answer(_, token, answer) => {
-                    if let Some(pending) = self.questions.answered(token) {
-                        self.on_answer(out, pending, answer);
+                AccountsMessage::Answer(_, token, answer) => {
+                    if let Some(pending) = self.questions.take_pending(token) {
+                        self.on_query_result(out, pending, answer);
                     }
                 }
-                AccountsTold::Revoked(user, credential) => {
-                    let (owner, mut context) = self.owner(out);
+                AccountsMessage::Revoked(user, credential) => {
+                    let (owner, mut context) = self.owner_and_context(out);
                     owner.revoke(&mut context, user, credential);
                 }
             },
             DeviceMail::Listed(token, response) => {
-                if let Some(PendingQuestion::Request(_, Some(to), _)) = self.questions.answered(token) {
+                if let Some(PendingQuery::Request(_, Some(to), _)) = self.questions.take_pending(token) {
                     self.outgoing.push_back((to.core, DeviceMail::Respond(to.conn, response)));
                 }
             }
@@ -244,12 +247,12 @@ impl Devices {
             match output {
                 DeviceOutput::Tell(conn, command) => {
                     let bytes = command.weight();
-                    self.sockets.tell(out, conn, command);
+                    self.sockets.apply_command(out, conn, command);
                     self.inflow.record_processed(bytes);
                 }
                 DeviceOutput::TellAll(user, except, text) => {
                     let except = except.filter(|except| except.core == self.core).map(|except| except.conn);
-                    let told = self.sockets.tell_all(out, user, except, &text);
+                    let told = self.sockets.broadcast(out, user, except, &text);
                     slice.spend(told);
                     self.inflow.record_processed(text.len());
                 }
@@ -268,19 +271,19 @@ impl Devices {
         }
     }
 
-    fn on_answer(&mut self, out: &mut dyn Outbox, pending: PendingQuestion, answer: AccountAnswer) {
+    fn on_query_result(&mut self, out: &mut dyn Outbox, pending: PendingQuery, answer: AccountQueryResult) {
         match pending {
-            PendingQuestion::Upgrade(conn) => match answer {
-                AccountAnswer::Bearer(None) => {
+            PendingQuery::Upgrade(conn) => match answer {
+                AccountQueryResult::Bearer(None) => {
                     self.sockets.refuse_upgrade(conn);
                     self.respond(out, conn, api::unauthorized());
                 }
-                AccountAnswer::Bearer(Some(bearer)) => self.open(out, conn, bearer),
-                AccountAnswer::Failed(_) => self.open(out, conn, Bearer::UNKNOWN),
+                AccountQueryResult::Bearer(Some(bearer)) => self.open_websocket(out, conn, bearer),
+                AccountQueryResult::Failed(_) => self.open_websocket(out, conn, Caller::UNKNOWN),
                 _ => {}
             },
-            PendingQuestion::RequestBearer(conn, request) => match answer {
-                AccountAnswer::Bearer(Some(bearer)) => match request.check(&bearer) {
+            PendingQuery::RequestBearer(conn, request) => match answer {
+                AccountQueryResult::Bearer(Some(bearer)) => match request.check(&bearer) {
                     Ok(question) => {
                         let at = Address { core: self.core, conn };
                         let owner = self.shared.owners.owner_of(bearer.user.0.as_bytes());
@@ -290,48 +293,50 @@ impl Devices {
                     }
                     Err(refusal) => self.respond(out, conn, refusal),
                 },
-                AccountAnswer::Bearer(None) => self.respond(out, conn, api::unauthorized()),
-                _ => self.respond(out, conn, api::busy()),
+                AccountQueryResult::Bearer(None) => self.respond(out, conn, api::unauthorized()),
+                _ => self.respond(out, conn, api::unavailable_response()),
             },
-            PendingQuestion::Registration(at) => {
-                let (owner, mut context) = self.owner(out);
+            PendingQuery::Registration(at) => {
+                let (owner, mut context) = self.owner_and_context(out);
                 owner.validate(&mut context, at, answer);
             }
-            PendingQuestion::Request(user, to, kind) => {
-                let (owner, mut context) = self.owner(out);
-                owner.answer_request(&mut context, user, to, kind, &answer);
+            PendingQuery::Request(user, to, kind) => {
+                let (owner, mut context) = self.owner_and_context(out);
+                owner.respond_to_request(&mut context, user, to, kind, &answer);
             }
-            PendingQuestion::Note(user, ticket) => {
-                let (owner, mut context) = self.owner(out);
-                owner.noted(&mut context, user, &ticket, &answer);
+            PendingQuery::Note(user, ticket) => {
+                let (owner, mut context) = self.owner_and_context(out);
+                owner.on_save_result(&mut context, user, &ticket, &answer);
             }
-            PendingQuestion::Push(content) => self.push(UserId::NIL, content, answer),
-            PendingQuestion::PushFor(user, content) => self.push(user, content, answer),
-            PendingQuestion::AllOffline => {}
+            PendingQuery::Push(content) => self.queue_push_notification(UserId::NIL, content, answer),
+            PendingQuery::PushFor(user, content) => self.queue_push_notification(user, content, answer),
+            PendingQuery::AllOffline => {}
         }
     }
 
     /// Queues a push for the tokens that the database has returned.
-    fn push(&self, user: UserId, content: PushContent, answer: AccountAnswer) {
+    fn queue_push_notification(&self, user: UserId, content: PushContent, answer: AccountQueryResult) {
         match (answer, &self.shared.push) {
-            (AccountAnswer::PushTokens(to), Some(push)) if !to.is_empty() => push.send_for(user, &Push { to, content }),
+            (AccountQueryResult::PushTokens(to), Some(push)) if !to.is_empty() => {
+                push.send_for_account(user, &Push { to, content })
+            }
             // The number of phones is unknown, so the failed lookup counts as one dropped push.
-            (AccountAnswer::Failed(_), _) => self.metrics().pushes.add(PushOutcome::Dropped, 1),
+            (AccountQueryResult::Failed(_), _) => self.metrics().pushes.add(PushOutcome::Dropped, 1),
             _ => {}
         }
     }
 
-    fn open(&mut self, out: &mut dyn Outbox, conn: ConnId, bearer: Bearer) {
+    fn open_websocket(&mut self, out: &mut dyn Outbox, conn: ConnId, bearer: Caller) {
         self.requests.remove(&conn);
         self.sockets.open(out, conn, bearer);
     }
 
-    fn ask(&mut self, out: &dyn Outbox, conn: ConnId, login: DeviceLogin, pending: PendingQuestion) {
+    fn submit_login_query(&mut self, out: &dyn Outbox, conn: ConnId, login: DeviceLogin, pending: PendingQuery) {
         self.requests.insert(conn);
-        self.questions.ask_with(out.now(), pending, login.question, login.jwt);
+        self.questions.submit_with_jwt(out.now(), pending, login.question, login.jwt);
     }
 
-    fn upgrade(
+    fn begin_upgrade(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -339,19 +344,19 @@ impl Devices {
         request: &Request<'_>,
     ) -> Result<Verdict, Response> {
         let accept = accept_websocket(request)?;
-        self.sockets.begin_upgrade(conn, ClientHeaders::of(request), accept);
+        self.sockets.begin_upgrade(conn, ClientHeaders::from_request(request), accept);
         if self.is_draining {
             // No lookup is needed: the registration will be refused with `relayDraining`.
-            self.sockets.open(out, conn, Bearer::UNKNOWN);
+            self.sockets.open(out, conn, Caller::UNKNOWN);
             return Ok(Verdict::Later);
         }
-        self.ask(out, conn, login, PendingQuestion::Upgrade(conn));
+        self.submit_login_query(out, conn, login, PendingQuery::Upgrade(conn));
         Ok(Verdict::Later)
     }
 }
 
 /// Sends a message to another core through the ingest or the fan-out lane, depending on its kind.
-fn post(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
+fn send_to_core(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
     match mail {
         DeviceMail::Frame { .. } => out.mail_ingest(to, mail),
         DeviceMail::Register(_) | DeviceMail::Leave { .. } | DeviceMail::Request(_) => {
@@ -369,7 +374,7 @@ impl Protocol for Devices {
     type Endpoint = DeviceEndpoint;
 
     fn paths(&self) -> &'static [Path<DeviceEndpoint>] {
-        &api::released::PATHS
+        &api::legacy_endpoint::PATHS
     }
 
     fn on_request(
@@ -394,7 +399,7 @@ impl Protocol for Devices {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        refusal::refused_response(refused)
+        refusal::rejection_response(refused)
     }
 
     fn health(&self, members: &mut ObjectWriter) {
@@ -410,7 +415,7 @@ impl Protocol for Devices {
 
     fn on_body(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, _tag: u32, body: Vec<u8>) {
         if let Some((login, request)) = self.bodies.remove(conn) {
-            self.ask(out.out(), conn, login, PendingQuestion::RequestBearer(conn, request.with_body(body)));
+            self.submit_login_query(out.out(), conn, login, PendingQuery::RequestBearer(conn, request.with_body(body)));
         }
     }
 
@@ -434,30 +439,30 @@ impl Protocol for Devices {
     fn on_turn(&mut self, out: &mut dyn Post<DeviceMail>) -> Work {
         let now = out.out().now();
         if self.drain_deadline.take_if(|at| at.is_due(now)).is_some() {
-            self.questions.give_up();
+            self.questions.fail_all();
         }
-        let (owner, mut context) = self.owner(out.out());
-        let has_more = owner.go_on(&mut context);
+        let (owner, mut context) = self.owner_and_context(out.out());
+        let has_more = owner.run_due_timers(&mut context);
         while let Some((pending, answer)) = self.questions.next_failed(now) {
-            self.on_answer(out.outbox(), pending, answer);
+            self.on_query_result(out.outbox(), pending, answer);
         }
         self.parse_large_frames(out);
         self.retry_held_frames(out);
         self.process_mail(out);
-        self.inflow.begin_turn();
+        self.inflow.begin_iteration();
         let is_idle =
             !has_more && self.large_frames.is_empty() && self.inflow.is_empty() && !self.questions.has_failed();
         if is_idle { Work::Idle } else { Work::Left }
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        [self.owner.next_at(), self.questions.next_at(), self.drain_deadline].into_iter().flatten().min()
+        [self.owner.next_deadline(), self.questions.next_deadline(), self.drain_deadline].into_iter().flatten().min()
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId) {
         self.bodies.remove(conn);
         self.requests.remove(&conn);
-        if let Some((Sender { user, device, .. }, held)) = self.sockets.leave(conn) {
+        if let Some((Sender { user, device, .. }, held)) = self.sockets.remove(conn) {
             let owner = self.shared.owners.owner_of(user.0.as_bytes());
             if let Some((content, text)) = held {
                 // The held frame must precede `Leave`, so it bypasses backpressure.
@@ -478,11 +483,11 @@ impl Protocol for Devices {
     fn on_drain(&mut self, out: &mut dyn Post<DeviceMail>) {
         self.is_draining = true;
         self.drain_deadline = Some(out.out().now().after(self.shared.limits.drain_time));
-        let (owner, mut context) = self.owner(out.out());
+        let (owner, mut context) = self.owner_and_context(out.out());
         owner.drain(&mut context);
         // Complete pending upgrades without authentication, so that the devices can receive `relayDraining`.
-        for conn in self.sockets.upgrading() {
-            self.open(out.outbox(), conn, Bearer::UNKNOWN);
+        for conn in self.sockets.pending_upgrades() {
+            self.open_websocket(out.outbox(), conn, Caller::UNKNOWN);
         }
         self.process_mail(out);
     }
@@ -490,7 +495,7 @@ impl Protocol for Devices {
     fn hears_late(&self, input: LateInput<'_>) -> bool {
         match input {
             LateInput::Request(head) => Target::parse(head.target).path == api::SOCKET,
-            LateInput::Message(conn) => self.sockets.newcomer(conn).is_some(),
+            LateInput::Message(conn) => self.sockets.unregistered_client(conn).is_some(),
         }
     }
 
@@ -505,7 +510,7 @@ impl Protocol for Devices {
     }
 
     fn on_goodbye(&mut self, out: &mut dyn Post<DeviceMail>) -> Work {
-        self.sockets.say_goodbye(out.outbox());
+        self.sockets.close_all(out.outbox());
         Work::Idle
     }
 }
@@ -527,46 +532,48 @@ impl Leasable for Devices {
         request: &Request<'_>,
         principal: Option<&Arc<Principal>>,
     ) -> Verdict {
-        let login = principal.map_or_else(|| DeviceLogin::of_token(route, request), |who| DeviceLogin::of_jwt(who));
+        let login = principal.map_or_else(|| DeviceLogin::from_token(route, request), |who| DeviceLogin::from_jwt(who));
         let Some(login) = login else { return Verdict::Respond(api::unauthorized()) };
         if route == ApiRoute::Socket {
-            return self.upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
+            return self.begin_upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
         }
-        let unchecked = UncheckedRequest::of(route, request);
+        let unchecked = UncheckedRequest::for_route(route, request);
         if !route.has_body() {
-            self.ask(out.out(), conn, login, PendingQuestion::RequestBearer(conn, unchecked));
+            self.submit_login_query(out.out(), conn, login, PendingQuery::RequestBearer(conn, unchecked));
             return Verdict::Later;
         }
         let bytes_max = DEVICE_BODY_BYTES_MAX;
-        match BodyKind::of(request.head, bytes_max) {
+        match BodyKind::from_headers(request.head, bytes_max) {
             Ok(BodyKind::Single) => {
                 self.bodies.insert(conn, (login, unchecked));
                 Verdict::ReadBody { tag: 0, bytes_max }
             }
-            Ok(BodyKind::Lines) | Err(BodyRefusal::Unsupported(_)) => {
+            Ok(BodyKind::Lines) | Err(BodyRejection::Unsupported(_)) => {
                 let rule = "send an uncompressed body with Content-Type: application/json";
                 Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
             }
-            Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),
+            Err(BodyRejection::TooLarge) => {
+                Verdict::Respond(refusal::http_error_response(HttpError::BodyTooLarge(bytes_max)))
+            }
         }
     }
 
-    fn refused(refused: Refused) -> Response {
-        refusal::refused_response(refused)
+    fn rejection_response(refused: Refused) -> Response {
+        refusal::rejection_response(refused)
     }
 
-    fn access_refused(refused: AccessRefusal) -> Response {
-        refusal::access_response(refused)
+    fn access_denied_response(refused: AccessRefusal) -> Response {
+        refusal::access_denied_response(refused)
     }
 
-    fn unavailable(message: &'static str) -> Response {
-        Refusal::new(HttpCode::Busy, message).response(refusal::come_back_later())
+    fn unavailable_response(message: &'static str) -> Response {
+        Refusal::new(HttpCode::Busy, message).response(refusal::retry_after_header())
     }
 
     fn end_connections(&mut self, out: &mut dyn Outbox) {
         for conn in std::mem::take(&mut self.requests) {
-            out.respond(conn, Self::unavailable(LEASE_LOST));
+            out.respond(conn, Self::unavailable_response(LEASE_LOST));
         }
-        self.sockets.say_goodbye(out);
+        self.sockets.close_all(out);
     }
 }

@@ -20,7 +20,7 @@ impl Secrets {
 
     /// Returns `BYTES` random bytes.
     #[must_use]
-    pub fn draw<const BYTES: usize>(&self) -> [u8; BYTES] {
+    pub fn random_bytes<const BYTES: usize>(&self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
         #[cfg(test)]
         if let Some(seed) = &self.seed {
@@ -36,12 +36,12 @@ impl Secrets {
     /// Returns 32 random bytes in base64url.
     #[must_use]
     pub fn token(&self) -> String {
-        URL_SAFE_NO_PAD.encode(self.draw::<32>())
+        URL_SAFE_NO_PAD.encode(self.random_bytes::<32>())
     }
 
     /// Returns a random UUID.
     #[must_use]
     pub fn uuid(&self) -> Uuid {
-        Builder::from_random_bytes(self.draw()).into_uuid()
+        Builder::from_random_bytes(self.random_bytes()).into_uuid()
     }
 }

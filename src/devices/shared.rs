@@ -13,7 +13,7 @@ use crate::store::push::PushHandle;
 
 use super::frame::RouteTag;
 use super::secrets::Secrets;
-use super::timeline::WaitingBytes;
+use super::update_queue::QueuedByteCounter;
 
 /// The device relay's process-wide settings and counters.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct DevicesShared {
     /// The random source.
     pub secrets: Secrets,
     /// The total size of the updates queued for phones.
-    pub waiting_bytes: WaitingBytes,
+    pub waiting_bytes: QueuedByteCounter,
     /// Hash keys for route tags.
     tag_keys: (u64, u64),
 }
@@ -46,23 +46,23 @@ impl DevicesShared {
         push: Option<PushHandle>,
         secrets: Secrets,
     ) -> Self {
-        let key = || u64::from_le_bytes(secrets.draw());
+        let key = || u64::from_le_bytes(secrets.random_bytes());
         let (owners, tag_keys) = (Owners::with_keys(cores, (key(), key())), (key(), key()));
-        let (instance, waiting_bytes) = (secrets.uuid(), WaitingBytes::default());
+        let (instance, waiting_bytes) = (secrets.uuid(), QueuedByteCounter::default());
         Self { limits, metrics, owners, instance, push, secrets, waiting_bytes, tag_keys }
     }
 
     /// Returns whether a phone's queue may grow to `bytes`. Above `event_bytes` it may grow only while total usage is
     /// within half the limit, so that stalled phones leave space for others.
     #[must_use]
-    pub fn has_room(&self, bytes: usize) -> bool {
+    pub fn has_queue_capacity(&self, bytes: usize) -> bool {
         let share = if bytes > self.limits.event_bytes { 2 } else { 1 };
         self.waiting_bytes.get() <= self.limits.waiting_bytes_max / share
     }
 
     /// Returns a phone's route tag, a keyed hash that is stable within this process.
     #[must_use]
-    pub fn tag_of(&self, user: UserId, phone: DeviceId) -> RouteTag {
+    pub fn route_tag(&self, user: UserId, phone: DeviceId) -> RouteTag {
         let mut hasher = SipHasher13::new_with_keys(self.tag_keys.0, self.tag_keys.1);
         hasher.write(user.0.as_bytes());
         hasher.write(phone.0.as_bytes());

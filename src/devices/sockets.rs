@@ -13,28 +13,28 @@ use crate::base::token_bucket::{TokenBucket, TokenRate};
 use crate::engine::service::{
     ConnId, CoreId, Liveness, Outbox, Pushed, WebSocketClose, WebSocketRules, WebSocketUpgrade,
 };
-use crate::limits::{DeviceLimits, FRAMING_BYTES, REGISTRATION_BYTES_MAX, Room};
+use crate::limits::{DeviceLimits, FRAMING_BYTES, QueueShare, REGISTRATION_BYTES_MAX};
 use crate::ops::metrics::CoreMetrics;
-use crate::protocol::by_conn::ByConn;
+use crate::protocol::conn_map::ConnMap;
 use crate::protocol::shares::DEVICES;
 use crate::store::accounts::ids::UserId;
-use crate::store::accounts::rows::Bearer;
+use crate::store::accounts::rows::Caller;
 use crate::wire::json::MemberSpan;
 
-use super::error::{CallFault, DeviceClose, RegistrationFault};
-use super::frame::{ParsedFrame, Sender, limited_call};
+use super::error::{CallError, DeviceClose, RegistrationError};
+use super::frame::{ParsedFrame, Sender, rate_limited_call_id};
 use super::handshake::ClientHeaders;
 use super::mail::SocketCommand;
 use super::message;
 use super::shared::DevicesShared;
-use super::timeline::{Timeline, TimelineUpdate};
+use super::update_queue::{Timeline, TimelineUpdate};
 
 /// Marks updates in write queues, to detect whether the last one is still unsent.
 const UPDATE_MARK: u64 = 1;
 /// The lowest and highest connection ids, for range queries.
 const CONN_ID_RANGE: [ConnId; 2] = [ConnId { slot: 0, generation: 0 }, ConnId { slot: u32::MAX, generation: u32::MAX }];
 
-fn rules(limits: &DeviceLimits) -> WebSocketRules {
+fn websocket_rules(limits: &DeviceLimits) -> WebSocketRules {
     WebSocketRules {
         message_bytes_max: limits.frame_bytes_max,
         first_message_bytes_max: REGISTRATION_BYTES_MAX.min(limits.frame_bytes_max),
@@ -51,7 +51,7 @@ enum DeviceStage {
     /// The caller is being looked up. Holds the `Sec-WebSocket-Accept` value.
     Upgrading(ClientHeaders, [u8; 28]),
     /// Waits for the first frame.
-    Open(ClientHeaders, Bearer),
+    Open(ClientHeaders, Caller),
     /// Waits for the owner's decision.
     Registering(Sender),
     Registered(Box<RegisteredSocket>),
@@ -74,7 +74,7 @@ struct RegisteredSocket {
 /// A core's device connections.
 #[derive(Debug)]
 pub struct Sockets {
-    stages: ByConn<DeviceStage>,
+    stages: ConnMap<DeviceStage>,
     members: BTreeSet<(UserId, ConnId)>,
     rules: Arc<WebSocketRules>,
     /// The rate of both token buckets of each connection.
@@ -90,9 +90,9 @@ impl Sockets {
         let number = |count| u32::try_from(count).unwrap_or(u32::MAX);
         let limits = &shared.limits;
         Self {
-            stages: ByConn::default(),
+            stages: ConnMap::default(),
             members: BTreeSet::new(),
-            rules: Arc::new(rules(limits)),
+            rules: Arc::new(websocket_rules(limits)),
             rate: TokenRate { per_second: number(limits.frames_per_second), burst: number(limits.frames_burst) },
             metrics: shared.metrics.core(usize::from(core.0)),
             shared,
@@ -106,13 +106,13 @@ impl Sockets {
 
     /// Returns the pending upgrades.
     #[must_use]
-    pub fn upgrading(&self) -> Vec<ConnId> {
+    pub fn pending_upgrades(&self) -> Vec<ConnId> {
         let upgrading = self.stages.iter().filter(|(_, stage)| matches!(stage, DeviceStage::Upgrading(..)));
         upgrading.map(|(conn, _)| conn).collect()
     }
 
     /// Completes an upgrade and starts the registration timeout.
-    pub fn open(&mut self, out: &mut dyn Outbox, conn: ConnId, bearer: Bearer) {
+    pub fn open(&mut self, out: &mut dyn Outbox, conn: ConnId, bearer: Caller) {
         let Some(stage) = self.stages.get_mut(conn) else { return };
         let DeviceStage::Upgrading(headers, accept) = *stage else { return };
         *stage = DeviceStage::Open(headers, bearer);
@@ -129,7 +129,7 @@ impl Sockets {
 
     /// Returns the headers and caller of a connection that has not sent its first frame.
     #[must_use]
-    pub fn newcomer(&self, conn: ConnId) -> Option<(ClientHeaders, Bearer)> {
+    pub fn unregistered_client(&self, conn: ConnId) -> Option<(ClientHeaders, Caller)> {
         match self.stages.get(conn) {
             Some(DeviceStage::Open(headers, bearer)) => Some((*headers, *bearer)),
             _ => None,
@@ -149,14 +149,14 @@ impl Sockets {
     }
 
     /// Sends a registration error and closes the connection.
-    pub fn refuse(&self, out: &mut dyn Outbox, conn: ConnId, fault: RegistrationFault) {
+    pub fn reject_registration(&self, out: &mut dyn Outbox, conn: ConnId, fault: RegistrationError) {
         out.push_text(conn, &message::registration_error(fault), 0);
-        out.close_websocket(conn, WebSocketClose { code: fault.close_code(), reason: fault.words().0 });
+        out.close_websocket(conn, WebSocketClose { code: fault.close_code(), reason: fault.code_and_message().0 });
     }
 
     /// Applies the rate limit to a registered device's frame, and returns the sender. `None` means that the frame is
     /// dropped; a dropped call may have received an error reply.
-    pub fn charge(
+    pub fn apply_rate_limit(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -170,9 +170,9 @@ impl Sockets {
         }
         self.metrics.device_frames_dropped.increment();
         if socket.error_replies.try_take(rate, now)
-            && let Some(id) = limited_call(text, members)
+            && let Some(id) = rate_limited_call_id(text, members)
         {
-            self.push(out, conn, &message::call_error(&id, CallFault::Limited), 0);
+            self.send_or_close(out, conn, &message::call_error(&id, CallError::Limited), 0);
         }
         None
     }
@@ -202,7 +202,7 @@ impl Sockets {
     }
 
     /// Applies an owner's command to a connection.
-    pub fn tell(&mut self, out: &mut dyn Outbox, conn: ConnId, command: SocketCommand) {
+    pub fn apply_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: SocketCommand) {
         match command {
             SocketCommand::Registered(texts) => {
                 // If the connection has closed meanwhile, the owner receives `Leave`.
@@ -212,26 +212,26 @@ impl Sockets {
                 self.stages.insert(conn, DeviceStage::Registered(Box::new(socket)));
                 self.members.insert((sender.user, conn));
                 self.metrics.device_routes.set(self.members.len() as u64);
-                texts.iter().for_each(|text| self.push(out, conn, text, 0));
+                texts.iter().for_each(|text| self.send_or_close(out, conn, text, 0));
                 out.resume(conn);
             }
-            SocketCommand::Refused(fault) => self.refuse(out, conn, fault),
-            SocketCommand::Text(text) => self.push(out, conn, &text, 0),
+            SocketCommand::Refused(fault) => self.reject_registration(out, conn, fault),
+            SocketCommand::Text(text) => self.send_or_close(out, conn, &text, 0),
             SocketCommand::Close(why) => self.close(out, conn, why),
             SocketCommand::Lease(lease) => {
                 if let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) {
                     socket.timeline.get_or_insert_default().set_lease(lease);
                 }
             }
-            SocketCommand::Update(update) => self.update(out, conn, update),
+            SocketCommand::Update(update) => self.queue_update(out, conn, update),
         }
     }
 
     /// Queues an update for a phone, and counts the updates that are dropped for lack of space.
-    fn update(&mut self, out: &mut dyn Outbox, conn: ConnId, update: Arc<TimelineUpdate>) {
+    fn queue_update(&mut self, out: &mut dyn Outbox, conn: ConnId, update: Arc<TimelineUpdate>) {
         let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) else { return };
         let Some(timeline) = &mut socket.timeline else { return };
-        if !self.shared.has_room(timeline.bytes_with(&update)) {
+        if !self.shared.has_queue_capacity(timeline.bytes_with(&update)) {
             return self.metrics.device_updates_dropped.increment();
         }
         let (now, limits) = (out.now(), &self.shared.limits);
@@ -239,20 +239,20 @@ impl Sockets {
             return self.close(out, conn, DeviceClose::Conflict);
         };
         self.metrics.device_updates_dropped.add(dropped as u64);
-        if let Some(due) = timeline.due() {
+        if let Some(due) = timeline.next_deadline() {
             out.arm(conn, due);
         }
     }
 
     /// Broadcasts a frame to an account's connections, skipping `except`. Returns the number of recipients.
-    pub fn tell_all(&self, out: &mut dyn Outbox, user: UserId, except: Option<ConnId>, text: &[u8]) -> usize {
+    pub fn broadcast(&self, out: &mut dyn Outbox, user: UserId, except: Option<ConnId>, text: &[u8]) -> usize {
         let [first, last] = CONN_ID_RANGE.map(|conn| (user, conn));
         let members = self.members.range(first..=last).map(|(_, conn)| *conn);
         let mut run = None;
         let mut recipients = 0;
         for conn in members.filter(|conn| Some(*conn) != except) {
             let run = *run.get_or_insert_with(|| out.write_text_run(DEVICES.lane(0), text));
-            if out.push_run(conn, run, Room::Whole, 0) == Pushed::Full {
+            if out.push_run(conn, run, QueueShare::Whole, 0) == Pushed::Full {
                 self.close(out, conn, DeviceClose::Slow);
             }
             recipients += 1;
@@ -260,22 +260,22 @@ impl Sockets {
         recipients
     }
 
-    fn push(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], mark: u64) {
+    fn send_or_close(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], mark: u64) {
         if out.push_text(conn, text, mark) == Pushed::Full {
             self.close(out, conn, DeviceClose::Slow);
         }
     }
 
     /// Sends a reply that does not involve the owner.
-    pub fn answer(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8]) {
-        self.push(out, conn, text, 0);
+    pub fn send_reply(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8]) {
+        self.send_or_close(out, conn, text, 0);
     }
 
     /// Closes a connection.
     pub fn close(&self, out: &mut dyn Outbox, conn: ConnId, why: DeviceClose) {
-        let (code, reason) = why.row();
+        let (code, reason) = why.code_and_reason();
         let close = WebSocketClose { code, reason };
-        match why.cuts() {
+        match why.forced_disconnect_outcome() {
             Some(ending) => out.cut(conn, b"", close, ending),
             None => out.close_websocket(conn, close),
         }
@@ -284,7 +284,7 @@ impl Sockets {
     /// Handles a connection's timer: the registration timeout, or a phone's next update.
     pub fn on_alarm(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         match self.stages.get_mut(conn) {
-            Some(DeviceStage::Open(..)) => self.refuse(out, conn, RegistrationFault::Required),
+            Some(DeviceStage::Open(..)) => self.reject_registration(out, conn, RegistrationError::Required),
             Some(DeviceStage::Registered(_)) => self.flush(out, conn),
             _ => {}
         }
@@ -303,17 +303,17 @@ impl Sockets {
             _ => 0,
         };
         let update = timeline.next(now, room, &self.shared.limits);
-        if let Some(due) = timeline.due() {
+        if let Some(due) = timeline.next_deadline() {
             out.arm(conn, due);
         }
         if let Some(update) = update {
             self.metrics.device_updates.increment();
-            self.push(out, conn, update.text(), UPDATE_MARK);
+            self.send_or_close(out, conn, update.text(), UPDATE_MARK);
         }
     }
 
     /// Removes a closing connection. Returns its sender and held frame, if the owner must be notified.
-    pub fn leave(&mut self, conn: ConnId) -> Option<(Sender, Option<ParsedFrame>)> {
+    pub fn remove(&mut self, conn: ConnId) -> Option<(Sender, Option<ParsedFrame>)> {
         match self.stages.remove(conn)? {
             DeviceStage::Registering(sender) => Some((sender, None)),
             DeviceStage::Registered(socket) => {
@@ -326,7 +326,7 @@ impl Sockets {
     }
 
     /// Closes all connections at shutdown.
-    pub fn say_goodbye(&self, out: &mut dyn Outbox) {
+    pub fn close_all(&self, out: &mut dyn Outbox) {
         self.stages.iter().for_each(|(conn, _)| self.close(out, conn, DeviceClose::Draining));
     }
 

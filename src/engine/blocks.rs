@@ -5,10 +5,10 @@
 //!
 //! Invariants:
 //! - A block's `slices` counts the slices that write queues hold. Its bytes are not overwritten until the count is 0.
-//! - Blocks are cleared or recycled only in [`Blocks::end_turn`], so a [`Run`] stays valid for its event-loop iteration
+//! - Blocks are cleared or recycled only in [`Blocks::end_iteration`], so a [`Run`] stays valid for its event-loop iteration
 //!   even if it is not queued. A cleared block gets a new age, which invalidates old runs.
 //! - `bytes` is the total capacity of the blocks in use. The caller enforces its limit: queues that refer to the oldest
-//!   blocks move those bytes to their backlogs (`WriteQueue::detach`).
+//!   blocks move those bytes to their backlogs (`WriteQueue::move_to_backlog`).
 
 use crate::engine::service::{LANES, Lane, Run};
 
@@ -39,7 +39,7 @@ pub(super) struct Blocks {
     vacant: Vec<u32>,
     pool: Vec<Vec<u8>>,
     open: [Option<u32>; LANES + 1],
-    /// The blocks for [`Blocks::end_turn`] to check: those written, sealed or fully released in this iteration.
+    /// The blocks for [`Blocks::end_iteration`] to check: those written, sealed or fully released in this iteration.
     touched: Vec<u32>,
     /// The age of the next block.
     next_age: u64,
@@ -93,14 +93,14 @@ impl Blocks {
             debug_assert!(block.slices > 0, "a slice was released twice");
             block.slices = block.slices.saturating_sub(1);
             if block.slices == 0 {
-                self.touch(slice.block);
+                self.mark_touched(slice.block);
             }
         }
     }
 
     /// Releases a slice and takes its block's memory, which starts with the slice. Returns `None` if another slice
     /// refers to the block, or if the block is small enough to copy.
-    pub(super) fn take(&mut self, slice: BlockSlice) -> Option<Vec<u8>> {
+    pub(super) fn take_unshared_memory(&mut self, slice: BlockSlice) -> Option<Vec<u8>> {
         let block = self.blocks.get_mut(slice.block as usize)?;
         if block.slices > 1 || block.bytes.len() <= BLOCK_BYTES {
             return None;
@@ -128,7 +128,7 @@ impl Blocks {
     }
 
     /// Frees the blocks that no slice refers to. This iteration's runs must not be used afterwards.
-    pub(super) fn end_turn(&mut self) {
+    pub(super) fn end_iteration(&mut self) {
         while let Some(index) = self.touched.pop() {
             let Some(block) = self.blocks.get_mut(index as usize) else { continue };
             block.touched = false;
@@ -152,7 +152,7 @@ impl Blocks {
     }
 
     /// Returns the age below which blocks must be freed to leave at most `bytes_max` in use, and seals those blocks.
-    pub(super) fn age_to_free(&mut self, bytes_max: usize) -> u64 {
+    pub(super) fn seal_oldest_over_limit(&mut self, bytes_max: usize) -> u64 {
         let mut used: Vec<(u64, usize, u32)> = (0..)
             .zip(&self.blocks)
             .filter(|(_, block)| block.slices > 0)
@@ -173,8 +173,8 @@ impl Blocks {
     }
 
     fn append(&mut self, lane: usize, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
-        let index = self.block_with_room(lane, bytes_max);
-        self.touch(index);
+        let index = self.block_with_capacity(lane, bytes_max);
+        self.mark_touched(index);
         let mut run = Run { block: u64::from(index), start: 0, len: 0 };
         if let Some(block) = self.blocks.get_mut(index as usize) {
             run.block |= block.age << INDEX_BITS;
@@ -189,9 +189,9 @@ impl Blocks {
     }
 
     /// Returns the lane's open block, or a new one if `len` bytes do not fit. An oversized run gets a dedicated block.
-    fn block_with_room(&mut self, lane: usize, len: usize) -> u32 {
+    fn block_with_capacity(&mut self, lane: usize, len: usize) -> u32 {
         if len > BLOCK_BYTES {
-            return self.begin(Vec::with_capacity(len), false);
+            return self.add_block(Vec::with_capacity(len), false);
         }
         let open = self.open.get(lane).copied().flatten();
         if let Some(index) = open {
@@ -201,14 +201,14 @@ impl Blocks {
             self.seal(index);
         }
         let memory = self.pool.pop().unwrap_or_else(|| Vec::with_capacity(BLOCK_BYTES));
-        let index = self.begin(memory, true);
+        let index = self.add_block(memory, true);
         if let Some(open) = self.open.get_mut(lane) {
             *open = Some(index);
         }
         index
     }
 
-    fn begin(&mut self, memory: Vec<u8>, open: bool) -> u32 {
+    fn add_block(&mut self, memory: Vec<u8>, open: bool) -> u32 {
         self.bytes += memory.capacity();
         let block = Block { bytes: memory, age: self.next_age, slices: 0, open, touched: false };
         self.next_age += 1;
@@ -237,11 +237,11 @@ impl Blocks {
                     *open = None;
                 }
             }
-            self.touch(index);
+            self.mark_touched(index);
         }
     }
 
-    fn touch(&mut self, index: u32) {
+    fn mark_touched(&mut self, index: u32) {
         if let Some(block) = self.blocks.get_mut(index as usize)
             && !block.touched
         {
@@ -273,10 +273,10 @@ mod tests {
         let mut blocks = Blocks::default();
         let run = blocks.write(Lane(0), b"one");
         let slice = blocks.hold(run, 0).unwrap();
-        blocks.end_turn();
+        blocks.end_iteration();
         assert_eq!(blocks.write(Lane(0), b"two").start, 3, "a held slice keeps the block");
         blocks.release(slice);
-        blocks.end_turn();
+        blocks.end_iteration();
         let again = blocks.write(Lane(0), b"three");
         assert_eq!(again.start, 0);
         assert_ne!(again.block, run.block, "a run from an earlier iteration must not match the reused block");
@@ -293,7 +293,7 @@ mod tests {
         let slice = blocks.hold(run, 0).unwrap();
         assert_eq!(blocks.bytes(&slice), &[1; BLOCK_BYTES]);
         blocks.release(slice);
-        blocks.end_turn();
+        blocks.end_iteration();
         assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES, "only the sealed block should be freed");
     }
 
@@ -306,10 +306,10 @@ mod tests {
         assert_ne!(long.block, small.block);
         assert!(small.join(small_again).is_some());
         let slice = blocks.hold(long, 0).unwrap();
-        blocks.end_turn();
+        blocks.end_iteration();
         assert!(blocks.bytes_in_use() >= 3 * BLOCK_BYTES);
         blocks.release(slice);
-        blocks.end_turn();
+        blocks.end_iteration();
         assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES);
     }
 
@@ -321,14 +321,14 @@ mod tests {
             let run = blocks.write(Lane(0), &[0; BLOCK_BYTES]);
             slices.push(blocks.hold(run, 0).unwrap());
         }
-        blocks.end_turn();
-        let age = blocks.age_to_free(2 * BLOCK_BYTES);
+        blocks.end_iteration();
+        let age = blocks.seal_oldest_over_limit(2 * BLOCK_BYTES);
         let old = slices.iter().filter(|slice| blocks.age(slice) < age).count();
         assert_eq!(old, 2);
         for slice in slices {
             blocks.release(slice);
         }
-        blocks.end_turn();
+        blocks.end_iteration();
         assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES);
     }
 }

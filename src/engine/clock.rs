@@ -40,7 +40,7 @@ impl Clock {
         Self { started: Instant::now(), precise: Duration::ZERO, now: Now(0), awake_since: Now(0), time_of_day, date }
     }
 
-    pub(super) const fn shared(&self) -> EngineClock {
+    pub(super) const fn engine_clock(&self) -> EngineClock {
         EngineClock(self.started)
     }
 
@@ -51,12 +51,12 @@ impl Clock {
     }
 
     /// Returns the last reading at full resolution, for metrics.
-    pub(super) const fn precise(&self) -> Duration {
+    pub(super) const fn precise_now(&self) -> Duration {
         self.precise
     }
 
     /// Reads the system clock and returns the time elapsed since the reading `then`.
-    pub(super) fn since(&self, then: Duration) -> Duration {
+    pub(super) fn elapsed_since(&self, then: Duration) -> Duration {
         self.started.elapsed().saturating_sub(then)
     }
 
@@ -71,13 +71,13 @@ impl Clock {
     }
 
     /// Returns the value of the HTTP `Date` header.
-    pub(super) const fn date(&self) -> Date {
+    pub(super) const fn http_date(&self) -> Date {
         self.date
     }
 
     /// Updates the reading and returns it at full resolution. `asleep` is the poll timeout since the last reading, if
     /// there was one. A much longer gap counts as a stall, such as a stopped or swapped-out process.
-    pub(super) fn read(&mut self, core: CoreId, asleep: Option<Duration>) -> Duration {
+    pub(super) fn refresh(&mut self, core: CoreId, asleep: Option<Duration>) -> Duration {
         let before = self.now;
         let precise = self.started.elapsed();
         self.precise = precise;
@@ -89,9 +89,9 @@ impl Clock {
         precise
     }
 
-    pub(super) fn read_time_of_day(&mut self) {
+    pub(super) fn refresh_time_of_day(&mut self) {
         let time = SystemTime::now();
-        if second(self.time_of_day) != second(time) {
+        if unix_seconds(self.time_of_day) != unix_seconds(time) {
             self.date = Date::at(time);
         }
         self.time_of_day = time;
@@ -99,6 +99,6 @@ impl Clock {
 }
 
 /// Returns the Unix time in seconds, or 0 before 1970.
-fn second(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

@@ -9,19 +9,19 @@
 //! A consumer is *in step* if it has received every piece since the stream's last reset, and nothing else has entered
 //! its decoder's window. Other consumers, and private bytes such as replays, get pieces without history. Those pieces
 //! are cached by content, so they too are usually compressed once. A WebSocket message that is longer than a piece
-//! bypasses the shared stream (`compression/long.rs`).
+//! bypasses the shared stream (`compression/long_messages.rs`).
 //!
 //! Invariant: a consumer gets a logged piece only in place of the very bytes, in the same delivery block, that the
 //! piece was made from. Marks serve only to find the piece. The one exception is a logged heartbeat, which a consumer
 //! may get before its own heartbeat is due.
 
-mod long;
+mod long_messages;
 mod standalone;
 mod stream;
 #[cfg(test)]
 mod tests;
 
-use self::long::{FrameTicket, LongFrames};
+use self::long_messages::{FrameTicket, LongFrames};
 use self::standalone::StandalonePieces;
 use self::stream::{LoggedPiece, SharedStream, SharedStreams, StreamKey};
 use crate::base::time::Now;
@@ -110,7 +110,7 @@ impl CompressionState {
         self.unsent = bytes;
     }
 
-    fn add(&mut self, crc_before: u32, summary: PieceSummary) {
+    fn record_piece(&mut self, crc_before: u32, summary: PieceSummary) {
         self.message_left = summary.message_left;
         self.checksum.add(crc_before, summary);
         if summary.enters_window {
@@ -118,9 +118,9 @@ impl CompressionState {
         }
     }
 
-    fn add_logged(&mut self, serial: u64, piece: &LoggedPiece, out: &mut Vec<u8>) {
+    fn append_logged_piece(&mut self, serial: u64, piece: &LoggedPiece, out: &mut Vec<u8>) {
         out.extend_from_slice(&piece.encoded);
-        self.add(piece.crc_before, piece.summary);
+        self.record_piece(piece.crc_before, piece.summary);
         self.last_piece = serial;
     }
 }
@@ -176,26 +176,26 @@ impl Compressors {
     }
 
     /// Returns whether this flush may compress more of a replay.
-    pub(super) const fn admits_replay(&self) -> bool {
+    pub(super) const fn can_compress_replay(&self) -> bool {
         self.replay_work < FLUSH_WORK_BYTES
     }
 
     /// Returns the number of shared streams that have a compressor.
-    pub(super) fn in_use(&self) -> usize {
-        self.streams.compressors()
+    pub(super) fn active_count(&self) -> usize {
+        self.streams.compressor_count()
     }
 
     /// Adds a connection to the stream `key`. Creates the stream and sets `key` if there is none. Does nothing for a
     /// WebSocket without context takeover.
-    pub(super) fn join(&mut self, key: &mut Option<StreamKey>, state: &mut CompressionState) {
+    pub(super) fn join_stream(&mut self, key: &mut Option<StreamKey>, state: &mut CompressionState) {
         if state.coding != (Coding::WebSocket { takeover: false }) && (key.is_none() || state.stream != *key) {
-            self.leave(state);
+            self.leave_stream(state);
             state.stream = Some(self.streams.join(key));
         }
     }
 
     /// Removes a connection from its stream, if it has one. Call this after its queue has been cut.
-    pub(super) fn leave(&mut self, state: &mut CompressionState) {
+    pub(super) fn leave_stream(&mut self, state: &mut CompressionState) {
         // A cut keeps only a message that is partly sent.
         state.long_frame.take_if(|_| state.message_left == 0);
         state.last_piece = 0;
@@ -205,7 +205,7 @@ impl Compressors {
     }
 
     /// Records the offset at which the bytes pushed to a stream's members end.
-    pub(super) fn set_end(&mut self, key: StreamKey, end: u64) {
+    pub(super) fn set_stream_end(&mut self, key: StreamKey, end: u64) {
         if let Some(stream) = self.streams.get_mut(key) {
             stream.set_end(end);
         }
@@ -231,8 +231,8 @@ impl Compressors {
         out: &mut Vec<u8>,
     ) -> Option<usize> {
         let mut bytes = job.queue.first_part(blocks);
-        if job.queue.head_left() > 0 {
-            let len = bytes.len().min(job.queue.head_left()).min(PIECE_BYTES_MAX);
+        if job.queue.unsent_head_bytes() > 0 {
+            let len = bytes.len().min(job.queue.unsent_head_bytes()).min(PIECE_BYTES_MAX);
             out.extend_from_slice(&bytes[..len]);
             return Some(len);
         }
@@ -248,7 +248,7 @@ impl Compressors {
         }
         if job.state.message_left > 0 && matches!(job.state.coding, Coding::WebSocket { .. }) {
             let left = job.state.message_left as usize;
-            return Some(self.send_long(job.state, bytes, left, out));
+            return Some(self.append_long_message_part(job.state, bytes, left, out));
         }
         if let Some(len) = job.state.coding.long_frame_len(bytes) {
             let origin = job.queue.front_origin(blocks);
@@ -256,8 +256,8 @@ impl Compressors {
             let is_shared = stream.zip(origin).is_some_and(|(stream, at)| stream.offset_of(at.mark, len).is_some());
             let message = bytes.get(..len).filter(|message| frame::is_text(message));
             let is_ready =
-                message.is_none_or(|message| self.compress_long(job.state, message, origin, is_shared, work));
-            return is_ready.then(|| self.send_long(job.state, bytes, len, out));
+                message.is_none_or(|message| self.compress_long_message(job.state, message, origin, is_shared, work));
+            return is_ready.then(|| self.append_long_message_part(job.state, bytes, len, out));
         }
         let step = match (job.state.stream, job.queue.front_origin(blocks)) {
             (Some(key), Some(origin)) => {
@@ -278,7 +278,7 @@ impl Compressors {
 
     /// Continues compressing a long WebSocket message. Returns whether it can be sent now, compressed or not. A live
     /// event counts as work on a shared stream, and any other message as part of a replay.
-    fn compress_long(
+    fn compress_long_message(
         &mut self,
         state: &mut CompressionState,
         message: &[u8],
@@ -287,7 +287,8 @@ impl Compressors {
         work: &mut usize,
     ) -> bool {
         if state.long_frame.is_none() {
-            state.long_frame = self.long_frames.ticket(origin.map(|at| (at.block_age, at.start)), message.len());
+            state.long_frame =
+                self.long_frames.acquire_ticket(origin.map(|at| (at.block_age, at.start)), message.len());
         }
         let ticket = state.long_frame.as_ref();
         let Some((long, is_live)) = ticket.and_then(|ticket| self.long_frames.get_mut(ticket, is_shared)) else {
@@ -304,15 +305,24 @@ impl Compressors {
     /// Appends the next part of a long WebSocket message, of which `left` bytes remain at the start of `queued`.
     /// Returns how many of those it replaces. The queue keeps some until the last part, so that a cut finishes the
     /// frame.
-    fn send_long(&mut self, state: &mut CompressionState, queued: &[u8], left: usize, out: &mut Vec<u8>) -> usize {
+    fn append_long_message_part(
+        &mut self,
+        state: &mut CompressionState,
+        queued: &[u8],
+        left: usize,
+        out: &mut Vec<u8>,
+    ) -> usize {
         let long = state.long_frame.as_ref().and_then(|ticket| self.long_frames.get_mut(ticket, false));
-        let compressed = long.and_then(|(long, _)| long.rest(left));
+        let compressed = long.and_then(|(long, _)| long.unsent_bytes(left));
         let rest = compressed.unwrap_or(&queued[..left.min(queued.len())]);
         let len = rest.len().min(PIECE_BYTES_MAX);
         out.extend_from_slice(&rest[..len]);
         let used = if compressed.is_some() && len == rest.len() { left } else { len };
         let message_left = (left - used) as u32;
-        state.add(0, PieceSummary { message_left, enters_window: compressed.is_some(), ..PieceSummary::default() });
+        state.record_piece(
+            0,
+            PieceSummary { message_left, enters_window: compressed.is_some(), ..PieceSummary::default() },
+        );
         state.long_frame.take_if(|_| message_left == 0);
         used
     }
@@ -328,39 +338,42 @@ impl Compressors {
     ) -> SharedStep {
         let Some(stream) = self.streams.get_mut(key) else { return SharedStep::Private };
         let Some(offset) = stream.offset_of(origin.mark, bytes.len()) else {
-            let is_heartbeat = state.message_left == 0 && state.coding.is_message(bytes, heartbeat);
+            let is_heartbeat = state.message_left == 0 && state.coding.equals_sse_message(bytes, heartbeat);
             return if is_heartbeat {
                 encode_heartbeat(stream, &mut self.encoder, state, bytes, out)
             } else {
                 SharedStep::Private
             };
         };
-        if let Some((serial, piece)) = stream.after(state.last_piece)
-            && (piece.is_heartbeat() || piece.replaces(origin, bytes.len()))
+        if let Some((serial, piece)) = stream.piece_after(state.last_piece)
+            && (piece.is_heartbeat() || piece.matches_queue_front(origin, bytes.len()))
         {
             let used = piece.input_bytes();
-            state.add_logged(serial, piece, out);
-            stream.count_use(used, now);
+            state.append_logged_piece(serial, piece, out);
+            stream.record_usage(used, now);
             return SharedStep::Encoded(used);
         }
         if stream.is_ahead_of_log(offset) {
             let len = state.coding.piece_len(bytes, state.message_left, PIECE_BYTES_MAX);
             let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
-            if self.streams.extend(key, &mut self.encoder, input, (origin, offset), state.last_piece, now) {
+            if self.streams.compress_next_piece(key, &mut self.encoder, input, (origin, offset), state.last_piece, now)
+            {
                 *work += len + PIECE_WORK_BYTES;
             }
         }
         let Some(stream) = self.streams.get_mut(key) else { return SharedStep::Private };
-        match stream.at(offset) {
-            Some((serial, piece)) if piece.replaces(origin, bytes.len()) && piece.follows(serial, state.last_piece) => {
+        match stream.piece_at_offset(offset) {
+            Some((serial, piece))
+                if piece.matches_queue_front(origin, bytes.len()) && piece.can_follow(serial, state.last_piece) =>
+            {
                 let used = piece.input_bytes();
-                state.add_logged(serial, piece, out);
-                stream.count_use(used, now);
+                state.append_logged_piece(serial, piece, out);
+                stream.record_usage(used, now);
                 SharedStep::Encoded(used)
             }
             Some((_, piece)) => {
                 let wanted = piece.bytes_to_boundary(offset).min(bytes.len());
-                stream.count_waiting(offset, wanted, now);
+                stream.record_standalone_bytes(offset, wanted, now);
                 SharedStep::Standalone(wanted)
             }
             None => SharedStep::Standalone(PIECE_BYTES_MAX),
@@ -381,7 +394,7 @@ impl Compressors {
         let work = if may_wait { &mut self.replay_work } else { &mut self.live_work };
         let summary = if len < STANDALONE_BYTES_MIN {
             self.encoder.encode(input, None, 0, out)
-        } else if let Some(summary) = self.standalone.copy(input, out) {
+        } else if let Some(summary) = self.standalone.append_cached(input, out) {
             summary
         } else if *work < FLUSH_WORK_BYTES {
             *work += len + PIECE_WORK_BYTES;
@@ -391,7 +404,7 @@ impl Compressors {
         } else {
             self.encoder.encode(input, None, 0, out)
         };
-        state.add(0, summary);
+        state.record_piece(0, summary);
         Some(len)
     }
 }
@@ -405,9 +418,9 @@ fn encode_heartbeat(
     out: &mut Vec<u8>,
 ) -> SharedStep {
     stream.add_heartbeat(encoder, PieceInput { coding: state.coding, bytes, message_left: 0 }, state.last_piece);
-    match stream.after(state.last_piece) {
+    match stream.piece_after(state.last_piece) {
         Some((serial, piece)) if piece.is_heartbeat() => {
-            state.add_logged(serial, piece, out);
+            state.append_logged_piece(serial, piece, out);
             SharedStep::Encoded(bytes.len())
         }
         _ => SharedStep::Private,

@@ -20,13 +20,13 @@ pub(super) enum Handover {
     Moved(Box<MovedConnection>),
 }
 
-/// A connection that its service has asked to move (`core/moving.rs`).
+/// A connection that its service has asked to move (`core/migration.rs`).
 #[derive(Debug)]
 pub(super) struct MovedConnection {
     pub(super) conn: Connection,
     pub(super) previous_name: ConnName,
     pub(super) record: Option<Box<ConnectionRecord>>,
-    /// Whether publishes may be waiting for its request (`connections/opening.rs`).
+    /// Whether publishes may be waiting for its request (`connections/publish_ordering.rs`).
     pub(super) is_stream_request: bool,
     pub(super) state: MovedState,
 }

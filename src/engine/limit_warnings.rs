@@ -26,7 +26,7 @@ pub(super) struct LimitWarnings([LogThrottle; 4]);
 
 impl LimitWarnings {
     /// Counts an occurrence, and logs a warning if one is due.
-    pub(super) fn note(&self, limit: ProcessLimit, now: Now) {
+    pub(super) fn record_limit_hit(&self, limit: ProcessLimit, now: Now) {
         let Some(times) = self.0.get(limit as usize).and_then(|throttle| throttle.record(now)) else { return };
         match limit {
             ProcessLimit::Connections => warn!(

@@ -49,9 +49,9 @@ pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenA
         ListenAddress::Inet(address) => {
             let socket = bind_tcp(*address, false)?;
             socket.listen(BACKLOG)?;
-            adopt(&socket.into(), cores)
+            adopt_listener(&socket.into(), cores)
         }
-        ListenAddress::Unix(path) => adopt(&OwnedFd::from(listen_unix(path)?).into(), cores),
+        ListenAddress::Unix(path) => adopt_listener(&OwnedFd::from(listen_unix(path)?).into(), cores),
     }
 }
 
@@ -101,7 +101,10 @@ fn bind_unix(path: &Path) -> io::Result<Socket> {
 }
 
 /// Duplicates a listening socket for each core. The copies share one accept queue.
-pub(super) fn adopt(listener: &std::net::TcpListener, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
+pub(super) fn adopt_listener(
+    listener: &std::net::TcpListener,
+    cores: usize,
+) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
     let socket = SockRef::from(listener);
     socket.set_nonblocking(true)?;
     let address = socket.local_addr()?;
@@ -152,7 +155,7 @@ fn set_inherited_options(_: &SockRef<'_>) -> io::Result<()> {
 }
 
 /// Takes the listeners of each core, and returns one bit for each core whose accept queue may have a client.
-pub(super) fn waiting_clients<'a>(cores: impl Iterator<Item = &'a [Weak<TcpListener>]>) -> u64 {
+pub(super) fn cores_with_waiting_clients<'a>(cores: impl Iterator<Item = &'a [Weak<TcpListener>]>) -> u64 {
     let open: Vec<_> = cores
         .enumerate()
         .flat_map(|(core, listeners)| listeners.iter().filter_map(move |listener| Some((core, listener.upgrade()?))))
@@ -190,7 +193,7 @@ impl Listener {
             let accepted = if self.is_tcp && is_linux() {
                 self.socket.accept().map(|(stream, _)| stream)
             } else {
-                accept_any(&self.socket)
+                accept_tcp_or_unix(&self.socket)
             };
             match accepted {
                 // The client has already gone, or a signal interrupted the call.
@@ -208,7 +211,7 @@ pub(super) enum Accepted {
     /// A connection that uses a reserved descriptor, and must be closed soon.
     OnReservedDescriptor(TcpStream),
     /// A connection that uses the last reserved descriptor. The caller must close it or another guest now, and then
-    /// call [`Acceptor::refill`].
+    /// call [`Acceptor::refill_reserved_fds`].
     OnLastDescriptor(TcpStream),
     Nothing,
 }
@@ -227,11 +230,11 @@ impl Acceptor {
             retry_at: None,
             is_inherited,
         };
-        acceptor.refill();
+        acceptor.refill_reserved_fds();
         Ok(acceptor)
     }
 
-    /// Returns the listeners, for [`waiting_clients`].
+    /// Returns the listeners, for [`cores_with_waiting_clients`].
     pub(super) fn listeners(&self) -> Vec<Weak<TcpListener>> {
         self.listeners.iter().map(|listener| Arc::downgrade(&listener.socket)).collect()
     }
@@ -260,17 +263,17 @@ impl Acceptor {
         if !self.is_ready() {
             return Accepted::Nothing;
         }
-        if self.short_of_descriptors && self.refill() {
+        if self.short_of_descriptors && self.refill_reserved_fds() {
             self.short_of_descriptors = false;
         }
         if self.short_of_descriptors {
-            return self.accept_on_reserve(now);
+            return self.accept_with_reserved_fd(now);
         }
         match self.try_accept() {
             Err(error) if is_out_of_descriptors(&error) => {
                 debug!(%error, "cannot accept a connection: out of file descriptors");
                 self.short_of_descriptors = true;
-                self.accept_on_reserve(now)
+                self.accept_with_reserved_fd(now)
             }
             Err(error) => self.on_accept_error(now, &error),
             Ok(stream) => Accepted::Connection(stream),
@@ -287,7 +290,7 @@ impl Acceptor {
         self.retry_at = None;
     }
 
-    fn accept_on_reserve(&mut self, now: Now) -> Accepted {
+    fn accept_with_reserved_fd(&mut self, now: Now) -> Accepted {
         if self.reserve.pop().is_none() {
             self.retry_at = Some(now.after(RETRY));
             return Accepted::Nothing;
@@ -297,7 +300,7 @@ impl Acceptor {
             Ok(stream) => Accepted::OnReservedDescriptor(stream),
             Err(error) => {
                 // Reclaims the descriptor before another thread takes it.
-                self.refill();
+                self.refill_reserved_fds();
                 self.on_accept_error(now, &error)
             }
         }
@@ -326,12 +329,12 @@ impl Acceptor {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    pub(super) const fn has_reserve(&self) -> bool {
+    pub(super) const fn has_reserved_fds(&self) -> bool {
         !self.reserve.is_empty()
     }
 
     /// Refills the reserve of file descriptors. Returns whether it is full.
-    pub(super) fn refill(&mut self) -> bool {
+    pub(super) fn refill_reserved_fds(&mut self) -> bool {
         while self.reserve.len() < RESERVE {
             match File::open("/dev/null") {
                 Ok(file) => self.reserve.push(file),
@@ -344,7 +347,7 @@ impl Acceptor {
 
 /// Accepts a connection whatever its peer's address. `mio`'s `TcpListener` fails without an IP address, which a Unix
 /// socket never has, and which macOS omits if the client has already reset the connection.
-fn accept_any(listener: &TcpListener) -> io::Result<TcpStream> {
+fn accept_tcp_or_unix(listener: &TcpListener) -> io::Result<TcpStream> {
     let (socket, _) = SockRef::from(listener).accept()?;
     socket.set_nonblocking(true)?;
     if !is_linux() {
@@ -369,16 +372,16 @@ fn is_out_of_descriptors(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
-    fn any() -> ListenAddress {
+    fn ephemeral_address() -> ListenAddress {
         SocketAddr::from(([127, 0, 0, 1], 0)).into()
     }
 
     #[test]
-    fn a_port_in_use_is_refused_although_it_could_be_shared() {
-        let (local, listeners) = bind(&any(), 3).unwrap();
+    fn bind_fails_on_a_port_in_use_even_with_reuseport() {
+        let (local, listeners) = bind(&ephemeral_address(), 3).unwrap();
         assert_eq!(listeners.len(), 3);
         assert!(listeners.iter().all(|listener| local == listener.local_addr().unwrap().into()));
-        assert_ne!(local, any());
+        assert_ne!(local, ephemeral_address());
         assert_eq!(bind(&local, 1).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         drop(listeners);
         bind(&local, 2).unwrap();
@@ -387,14 +390,14 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn accepted_socket_inherits_the_tcp_user_timeout() {
-        let (_, mut listeners) = bind(&any(), 1).unwrap();
+        let (_, mut listeners) = bind(&ephemeral_address(), 1).unwrap();
         let _client = std::net::TcpStream::connect(listeners[0].local_addr().unwrap()).unwrap();
         let (accepted, _) = listeners.remove(0).accept().unwrap();
         assert_eq!(socket2::SockRef::from(&accepted).tcp_user_timeout().unwrap(), Some(PEER_SILENCE_MAX));
     }
 
     #[test]
-    fn a_port_that_a_plain_listener_has_is_refused() {
+    fn bind_fails_on_a_port_used_by_a_plain_listener() {
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         assert_eq!(bind(&other.local_addr().unwrap().into(), 2).unwrap_err().kind(), io::ErrorKind::AddrInUse);
     }

@@ -1,7 +1,7 @@
 //! The event loop. This is the only module that uses `mio`.
 //!
 //! A *core* is a thread with its own poll instance, listener, connections, timers, message queues and [`Service`].
-//! Cores share a few atomic counters (`process.rs`) and exchange messages (`mailbox/`). The event loop itself takes no
+//! Cores share a few atomic counters (`process_state.rs`) and exchange messages (`mailbox/`). The event loop itself takes no
 //! locks. Protocols use the engine only through [`service`].
 //!
 //! # One iteration of the event loop
@@ -31,32 +31,33 @@
 //!
 //! | Topic | Files |
 //! |---|---|
-//! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/expiry.rs`, `core/input.rs`, `core/closing.rs`, `core/drain.rs` |
-//! | Calls into the service | `core/host.rs`, `core/host/feed.rs`, `core/host/timeouts.rs` |
+//! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/timer_expiry.rs`, `core/input.rs`, `core/close_queue.rs`, `core/drain.rs` |
+//! | Calls into the service | `core/service_host.rs`, `core/service_host/feed.rs`, `core/service_host/timeouts.rs` |
 //! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
 //! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
-//! | Upload limits and backpressure | `connections/receiving.rs`, `connections/pacing.rs` |
-//! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_scan.rs`, `connections/flush/rationed.rs` |
-//! | Handling a new subscription before a publish request that arrives with it | `connections/opening.rs` |
-//! | Moving a connection to another core | `core/moving.rs`, `connections/moving.rs`, `handover.rs` |
-//! | Compression and the write delay | `compression.rs`, `connections/flush/compressed.rs`, `connections/delay.rs` |
+//! | Upload limits and backpressure | `connections/receive_budget.rs`, `connections/backpressure.rs` |
+//! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_scan.rs`, `connections/flush/memory_limited.rs` |
+//! | Handling a new subscription before a publish request that arrives with it | `connections/publish_ordering.rs` |
+//! | Moving a connection to another core | `core/migration.rs`, `connections/migration.rs`, `handover.rs` |
+//! | Compression and the write delay | `compression.rs`, `connections/flush/compressed.rs`, `connections/write_delay.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
-//! | Messages from background threads to the cores | `mailbox/post.rs` |
+//! | Messages from background threads to the cores | `mailbox/poster.rs` |
 
 mod blocks;
 mod clock;
+mod compat;
 mod compression;
 mod connection;
 mod connections;
 mod core;
+mod group_backpressure;
 mod handover;
 mod limit_warnings;
 mod listener;
 mod mailbox;
-mod pace;
-mod process;
+mod process_state;
 mod receive_buffer;
 pub mod service;
 mod socket;
@@ -79,7 +80,7 @@ use crossbeam_channel::unbounded;
 pub use self::core::drain::Outcome;
 pub(crate) use self::listener::listen_unix;
 pub(crate) use clock::EngineClock;
-pub use mailbox::post::Poster;
+pub use mailbox::poster::Poster;
 pub(crate) use thread::ThreadGroup;
 pub use thread::spawn;
 
@@ -88,13 +89,14 @@ use self::core::{Core, CoreParts};
 use self::handover::Handover;
 use self::mailbox::depths::MailDepths;
 use self::mailbox::{Inbox, Mailbox};
-use self::process::Process;
-use self::service::{CoreId, Mail, Service, Undone};
+use self::process_state::ProcessState;
+use self::service::{CoreId, Mail, Service, UnprocessedBytes};
 use self::socket::ring::SendRing;
 use crate::base::listen_address::ListenAddress;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
 use crate::ops::proxies::TrustedProxies;
+pub use compat::root::*;
 
 /// Where an engine listens.
 #[derive(Debug)]
@@ -122,26 +124,26 @@ pub struct EngineConfig {
 #[derive(Debug)]
 pub struct Engine {
     address: ListenAddress,
-    process: Arc<Process>,
+    process: Arc<ProcessState>,
     threads: Vec<JoinHandle<Outcome>>,
     clock: EngineClock,
 }
 
 /// Controls an engine from other threads, before and after its start.
 #[derive(Debug, Clone)]
-pub struct EngineHandle(Arc<Process>);
+pub struct EngineHandle(Arc<ProcessState>);
 
 impl EngineHandle {
     /// Starts a graceful shutdown. Further calls have no effect.
     pub fn stop(&self) {
         self.0.control.drain.store(true, Ordering::Release);
-        self.0.inboxes.iter().for_each(Inbox::wake);
+        self.0.inboxes.iter().for_each(Inbox::wake_if_sleeping);
     }
 
     /// Makes every core call [`Service::on_reload`] in its next iteration.
     pub fn reload(&self) {
         self.0.control.reloads.fetch_add(1, Ordering::Release);
-        self.0.inboxes.iter().for_each(Inbox::wake);
+        self.0.inboxes.iter().for_each(Inbox::wake_if_sleeping);
     }
 
     /// Returns whether a graceful shutdown has been requested.
@@ -153,11 +155,11 @@ impl EngineHandle {
     /// Closes the listeners. Open connections are still served.
     pub fn close_port(&self) {
         self.0.control.close_port.store(true, Ordering::Release);
-        self.0.inboxes.iter().for_each(Inbox::rouse);
+        self.0.inboxes.iter().for_each(Inbox::force_wake);
     }
 
     /// Returns how many connections the drain has closed because their peers did not read the last bytes in time.
-    pub(crate) fn cut_in_drain(&self) -> usize {
+    pub(crate) fn drain_disconnect_count(&self) -> usize {
         self.0.cut_in_drain.load(Ordering::Relaxed)
     }
 
@@ -181,9 +183,9 @@ impl EngineHandle {
     }
 
     /// Makes a core run another event-loop iteration. Returns false if the core does not exist or has exited.
-    pub fn rouse(&self, core: CoreId) -> bool {
+    pub fn wake_core(&self, core: CoreId) -> bool {
         let inbox = self.0.inboxes.get(usize::from(core.0)).filter(|inbox| !inbox.has_ended());
-        inbox.inspect(|inbox| inbox.rouse()).is_some()
+        inbox.inspect(|inbox| inbox.force_wake()).is_some()
     }
 }
 
@@ -218,9 +220,9 @@ impl std::error::Error for StartError {}
 
 /// An engine that has bound its port but has not started. It queues messages, and accepts no clients yet.
 #[derive(Debug)]
-pub struct Bound<M> {
+pub struct BoundEngine<M> {
     address: ListenAddress,
-    process: Arc<Process>,
+    process: Arc<ProcessState>,
     core_io: Vec<CoreIo<M>>,
     /// One for each core, or none.
     rings: Vec<SendRing>,
@@ -236,7 +238,7 @@ struct CoreIo<M> {
     mailbox: Mailbox<M>,
 }
 
-impl<M: Mail> Bound<M> {
+impl<M: Mail> BoundEngine<M> {
     /// Returns the listen address. The kernel already queues clients that connect to it.
     #[must_use]
     pub const fn address(&self) -> &ListenAddress {
@@ -249,7 +251,8 @@ impl<M: Mail> Bound<M> {
         sockets: impl Iterator<Item = std::net::TcpListener>,
     ) -> Result<Self, StartError> {
         for socket in sockets {
-            let (address, listeners) = listener::adopt(&socket, self.core_io.len()).map_err(StartError::Core)?;
+            let (address, listeners) =
+                listener::adopt_listener(&socket, self.core_io.len()).map_err(StartError::Core)?;
             tracing::info!("also listening on {address}");
             self.core_io.iter_mut().zip(listeners).for_each(|(core, listener)| core.listeners.push(listener));
         }
@@ -334,11 +337,11 @@ impl<M: Mail> Bound<M> {
         }
         let spawn = |(index, core)| {
             let ring = rings.pop();
-            thread::spawn(format!("core-{index}"), move || run(core, ring))
+            thread::spawn(format!("core-{index}"), move || run_core(core, ring))
         };
         let threads = ready.into_iter().enumerate().map(spawn).collect::<Result<Vec<_>, Error>>();
         let threads = threads.map_err(|error| StartError::Thread(cores, error))?;
-        Ok(Engine { address, process, threads, clock: clock.shared() })
+        Ok(Engine { address, process, threads, clock: clock.engine_clock() })
     }
 }
 
@@ -354,28 +357,28 @@ impl Engine {
     ///
     /// # Panics
     /// If the number of cores is 0 or above [`crate::limits::CORES_MAX`].
-    pub fn bind<M: Mail>(config: EngineConfig, metrics: &Metrics) -> Result<Bound<M>, StartError> {
+    pub fn bind<M: Mail>(config: EngineConfig, metrics: &Metrics) -> Result<BoundEngine<M>, StartError> {
         let cores = config.cores;
         let (address, listeners) = match &config.port {
             Port::At(address) => {
                 listener::bind(address, cores).map_err(|error| StartError::Listen(address.clone(), error))?
             }
-            Port::Given(listener) => listener::adopt(listener, cores).map_err(StartError::Core)?,
+            Port::Given(listener) => listener::adopt_listener(listener, cores).map_err(StartError::Core)?,
         };
         let polls = (0..cores).map(|_| Poll::new()).collect::<Result<Vec<_>, Error>>().map_err(StartError::Core)?;
         let inboxes = polls.iter().map(|poll| Ok(Inbox::new(Waker::new(poll.registry(), token::WAKER)?)));
         let inboxes: Arc<[Inbox]> = inboxes.collect::<Result<Vec<_>, Error>>().map_err(StartError::Core)?.into();
         let is_port_inherited = matches!(config.port, Port::Given(_));
-        let process = Arc::new(Process::new(config.limits, inboxes.clone(), is_port_inherited));
+        let process = Arc::new(ProcessState::new(config.limits, inboxes.clone(), is_port_inherited));
         let limits = &process.limits;
-        let bounds = Undone { ingest: limits.stage_bytes(), fanout: limits.fanout_bytes_max() };
+        let bounds = UnprocessedBytes { ingest: limits.stage_bytes(), fanout: limits.fanout_bytes_max() };
         let depths = Arc::new(MailDepths::new(cores, bounds));
-        let (mailboxes, [ingest, fanout]) = mailbox::mailboxes(&inboxes, &depths);
+        let (mailboxes, [ingest, fanout]) = mailbox::create_mailboxes(&inboxes, &depths);
         let poster = Poster::new(inboxes, ingest, fanout, depths);
         let core_io = polls.into_iter().zip(listeners).zip(mailboxes);
         let core_io =
             core_io.map(|((poll, listener), mailbox)| CoreIo { poll, listeners: vec![listener], mailbox }).collect();
-        Ok(Bound {
+        Ok(BoundEngine {
             address,
             process,
             core_io,
@@ -407,7 +410,7 @@ impl Engine {
     }
 }
 
-fn run<S: Service>(core: Core<S>, ring: Option<SendRing>) -> Outcome {
+fn run_core<S: Service>(core: Core<S>, ring: Option<SendRing>) -> Outcome {
     // Panic rather than log: a panic's message is written before the process exits, but a log line could be lost.
     core.run(ring).unwrap_or_else(|error| panic!("cannot poll for socket events: {error}"))
 }

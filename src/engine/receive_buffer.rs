@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_is_frozen_only_while_the_budget_is_short_and_keeps_its_size() {
+    fn receive_buffer_size_is_frozen_only_while_the_growth_budget_is_low() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let budget = GrowthBudget::new(640 << 10);
         let [(_, first), (socket, mut second)] = [(); 2].map(|()| {

@@ -24,15 +24,16 @@ use std::time::{Duration, SystemTime};
 use crate::base::slab::slab_key;
 use crate::base::time::{Deadline, Now};
 use crate::limits::core_settings::CoreSettings;
-use crate::limits::{Limits, Room};
+use crate::limits::{Limits, QueueShare};
 use crate::ops::metrics::{Endpoint, FeatureMetrics, RouteLabel};
 use crate::wire::http1::RequestHead;
-use crate::wire::http1::answer::Fields;
+use crate::wire::http1::response_value::Fields;
 
 pub(crate) use lane::SendLane;
 
+pub use crate::engine::compat::service::*;
 pub use crate::ops::metrics::{ConnectionKind, Ending};
-pub use crate::wire::http1::answer::Response;
+pub use crate::wire::http1::response_value::Response;
 pub use crate::wire::websocket::Payload;
 
 /// Identifies a connection on one core. The generation ensures that an old id never matches a newer connection.
@@ -94,7 +95,7 @@ pub trait Service {
 
     /// Returns whether to serve this request even at the connection limit, as for health checks. The service must
     /// respond to such a request immediately, or call [`Outbox::admit_above_limit`]. Other requests above the limit
-    /// fail with [`HttpFault::Busy`].
+    /// fail with [`HttpError::Busy`].
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool;
 
     /// Handles a complete request body that the service asked for with [`Verdict::ReadBody`]. The service responds
@@ -103,11 +104,11 @@ pub trait Service {
 
     /// Builds the error response for a request that the engine rejects. The engine then closes the connection. `conn`
     /// is set if the request has already been passed to [`Service::on_request`].
-    fn refusal(&self, fault: HttpFault, conn: Option<ConnId>) -> Response;
+    fn refusal(&self, fault: HttpError, conn: Option<ConnId>) -> Response;
 
     /// Returns a response to send instead of [`Service::refusal`] to a request that is refused only for now, with
-    /// [`HttpFault::Draining`] or [`HttpFault::Busy`].
-    fn temporary_refusal(&self, _fault: HttpFault, _head: &RequestHead<'_>) -> Option<Response> {
+    /// [`HttpError::Draining`] or [`HttpError::Busy`].
+    fn temporary_refusal(&self, _fault: HttpError, _head: &RequestHead<'_>) -> Option<Response> {
         None
     }
 
@@ -182,8 +183,8 @@ pub trait Service {
 
     /// Returns the client's identity for a log line. The engine asks only when it logs, and before the connection is
     /// fully closed.
-    fn who(&self, _conn: ConnId) -> Who {
-        Who::default()
+    fn who(&self, _conn: ConnId) -> ClientIdentity {
+        ClientIdentity::default()
     }
 
     /// Returns whether all work that this core accepted has been answered. During a shutdown, the core then notifies
@@ -208,7 +209,7 @@ pub trait Service {
 
 /// A client's identity, as declared by the client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Who {
+pub struct ClientIdentity {
     /// The name of the client's agent.
     pub agent: Option<String>,
     /// The filter that the client subscribed with.
@@ -228,7 +229,7 @@ pub trait Mail: Send + 'static {
 /// The bytes of inter-core messages that a service has received for one backpressure group but has not yet processed.
 /// Includes work that the service passed directly to its own core.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Undone {
+pub struct UnprocessedBytes {
     /// Bytes of client input that have not yet been ordered.
     pub ingest: usize,
     /// Bytes of events that have not yet been added to consumers' write queues.
@@ -274,7 +275,7 @@ pub enum Verdict {
     ReadBody {
         /// A value that the engine passes back to `on_body`.
         tag: u32,
-        /// Maximum size of the decoded body in bytes. A larger body fails with [`HttpFault::BodyTooLarge`].
+        /// Maximum size of the decoded body in bytes. A larger body fails with [`HttpError::BodyTooLarge`].
         bytes_max: usize,
     },
     /// The service will respond later, with `respond`, `open_event_stream` or `upgrade`. Any request body is discarded.
@@ -415,7 +416,7 @@ impl Admits {
     /// Returns the backpressure for a queue that holds `bytes` and may hold `bytes_max`. High-volume publishers must
     /// wait once the queue is half full, which reserves the other half for low-volume publishers.
     #[must_use]
-    pub const fn of(bytes: usize, bytes_max: usize) -> Self {
+    pub const fn for_queue_size(bytes: usize, bytes_max: usize) -> Self {
         if bytes < bytes_max / 2 {
             Self::Everything
         } else if bytes < bytes_max {
@@ -428,7 +429,7 @@ impl Admits {
 
 /// The reasons for which the engine rejects a request, each with its HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HttpFault {
+pub enum HttpError {
     /// 400: the headers or the body framing violate HTTP/1.1. The text describes the violation.
     Malformed(&'static str),
     /// 505: the HTTP version is not supported.
@@ -543,7 +544,7 @@ pub struct ConnectionFacts {
 
 /// A record of a connection that the relay disconnected, with its state at that moment.
 #[derive(Debug, Clone)]
-pub struct CutConnection {
+pub struct DisconnectRecord {
     /// The id of the closed connection.
     pub conn: ConnId,
     /// The time of the disconnect.
@@ -553,7 +554,7 @@ pub struct CutConnection {
     /// The connection's transport: HTTP, SSE or WebSocket.
     pub kind: ConnectionKind,
     /// The client's declared identity.
-    pub who: Who,
+    pub who: ClientIdentity,
     /// The reason for the disconnect.
     pub ending: Ending,
     /// Bytes that were in the write queue.
@@ -578,7 +579,7 @@ pub trait Survey {
     fn came_from(&self, conn: ConnId) -> (Option<String>, Option<&str>);
     /// Returns the connections that the relay disconnected most recently, oldest first. The list is empty unless the
     /// engine records connection details.
-    fn cuts(&self) -> &VecDeque<CutConnection>;
+    fn cuts(&self) -> &VecDeque<DisconnectRecord>;
 }
 
 /// The operations that a service can perform on its core's connections. A call with the [`ConnId`] of a closed
@@ -683,7 +684,7 @@ pub trait Outbox {
     /// Queues shared bytes for a connection without copying. [`Outbox::unsent`] later reports `mark`, a number that the
     /// service chooses. Returns [`Pushed::Full`] if the queue would exceed the limit that `room` selects. An empty
     /// queue accepts a message of any size.
-    fn push_run(&mut self, conn: ConnId, run: Run, room: Room, mark: u64) -> Pushed;
+    fn push_run(&mut self, conn: ConnId, run: Run, room: QueueShare, mark: u64) -> Pushed;
     /// Says how many of this core's consumers get the events that are pushed from now on. The engine shares its writes
     /// between small and large audiences. Set it back to 1 afterwards.
     fn set_audience(&mut self, _consumers: usize) {}
@@ -740,7 +741,7 @@ pub trait Outbox {
     fn admits(&self, group: Group) -> Admits;
     /// Reports the bytes of inter-core messages that the service has queued for later. The value applies until the next
     /// report. These bytes count towards the limits of the inter-core queues, and so cause backpressure on every core.
-    fn tell_undone(&mut self, group: Group, undone: Undone);
+    fn tell_undone(&mut self, group: Group, undone: UnprocessedBytes);
     /// Reports the size of newly accepted events. Call this once, when sending the events to the core that owns them.
     /// The engine uses the size to limit the group's publishing rate during backpressure.
     fn admitted(&mut self, group: Group, bytes: usize);

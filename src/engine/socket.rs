@@ -51,7 +51,7 @@ impl Socket {
     }
 
     /// Takes over an accepted stream. With a `config`, a TCP connection must use TLS; a Unix socket never does.
-    pub(super) fn accepted(stream: TcpStream, config: Option<&Arc<ServerConfig>>) -> io::Result<Self> {
+    pub(super) fn from_accepted(stream: TcpStream, config: Option<&Arc<ServerConfig>>) -> io::Result<Self> {
         let tls = match config {
             Some(config) if !SockRef::from(&stream).local_addr()?.is_unix() => {
                 Some(Box::new(TlsSession::new(Arc::clone(config))?))
@@ -82,7 +82,7 @@ impl Socket {
 
     /// Copies the waiting input without consuming it, and returns its length. Returns 0 at the end of the input.
     pub(super) fn peek(&self, into: &mut [u8]) -> io::Result<usize> {
-        retry(|| self.stream.peek(into))
+        retry_on_interrupt(|| self.stream.peek(into))
     }
 
     /// Closes the socket, after one attempt to send its remaining TLS records.
@@ -115,8 +115,8 @@ impl Socket {
 
     /// Returns for how long the peer's TCP stack has left the kernel's attempts to send unanswered. A peer that merely
     /// does not read still answers. Returns `None` for a Unix socket.
-    pub(super) fn unanswered_time(&self) -> Option<Duration> {
-        kernel_state::unanswered_time(self.stream.as_fd())
+    pub(super) fn unacknowledged_time(&self) -> Option<Duration> {
+        kernel_state::unacknowledged_time(self.stream.as_fd())
     }
 
     pub(super) fn descriptor(&self) -> RawFd {
@@ -148,7 +148,7 @@ impl Socket {
     /// Writes the ciphertext that waits in the session. Returns how much was taken.
     pub(super) fn write_unsent(&mut self) -> io::Result<usize> {
         let Some(tls) = self.tls.as_mut().filter(|tls| !tls.unsent().is_empty()) else { return Ok(0) };
-        let taken = full_is_zero(retry(|| self.stream.write(tls.unsent())))?;
+        let taken = would_block_as_zero(retry_on_interrupt(|| self.stream.write(tls.unsent())))?;
         tls.advance(taken);
         Ok(taken)
     }
@@ -183,7 +183,7 @@ impl Socket {
     }
 
     pub(super) fn read(&mut self, into: &mut [u8]) -> io::Result<Received> {
-        match retry(|| self.stream.read(into)) {
+        match retry_on_interrupt(|| self.stream.read(into)) {
             Ok(0) => Ok(Received::End),
             Ok(bytes) => Ok(Received::Bytes(bytes)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Received::WouldBlock),
@@ -193,17 +193,17 @@ impl Socket {
 
     /// Returns the bytes written, or 0 if the socket is full.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        full_is_zero(retry(|| self.stream.write(bytes)))
+        would_block_as_zero(retry_on_interrupt(|| self.stream.write(bytes)))
     }
 
     /// Returns the bytes written, or 0 if the socket is full.
     pub(super) fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        full_is_zero(retry(|| self.stream.write_vectored(slices)))
+        would_block_as_zero(retry_on_interrupt(|| self.stream.write_vectored(slices)))
     }
 
     /// Returns whether a read would return data, EOF or an error.
     pub(super) fn has_input(&self) -> bool {
-        !matches!(retry(|| self.stream.peek(&mut [0])), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
+        !matches!(retry_on_interrupt(|| self.stream.peek(&mut [0])), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
     }
 
     /// Returns whether the socket has a pending error, such as a reset or a timeout. After EOF, reads no longer report
@@ -213,12 +213,12 @@ impl Socket {
     }
 
     /// Shuts down the sending side, after the data already written.
-    pub(super) fn shut_write(&mut self) {
+    pub(super) fn shutdown_write(&mut self) {
         let _already_closed = self.stream.shutdown(Shutdown::Write);
     }
 }
 
-fn retry(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+fn retry_on_interrupt(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     loop {
         match call() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -227,7 +227,7 @@ fn retry(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     }
 }
 
-fn full_is_zero(result: io::Result<usize>) -> io::Result<usize> {
+fn would_block_as_zero(result: io::Result<usize>) -> io::Result<usize> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
         result => result,

@@ -12,12 +12,12 @@ pub(super) const WAKER: Token = Token(usize::MAX - 1);
 
 const _: () = assert!(usize::BITS == 64, "a token needs 64 bits for its slot and generation");
 
-pub(super) fn of(conn: ConnId) -> Token {
+pub(super) fn from_conn_id(conn: ConnId) -> Token {
     Token(((conn.slot as usize) << 32) | conn.generation as usize)
 }
 
 /// Decodes a token that is neither [`LISTENER`] nor [`WAKER`].
-pub(super) fn connection(token: Token) -> ConnId {
+pub(super) fn to_conn_id(token: Token) -> ConnId {
     ConnId { slot: (token.0 >> 32) as u32, generation: token.0 as u32 }
 }
 
@@ -29,8 +29,8 @@ mod tests {
     fn token_round_trips_slot_and_generation() {
         for (slot, generation) in [(0, 0), (1, u32::MAX), (u32::MAX - 1, 7), (u32::MAX - 1, u32::MAX)] {
             let conn = ConnId { slot, generation };
-            assert_eq!(connection(of(conn)), conn);
-            assert!(of(conn) != LISTENER && of(conn) != WAKER);
+            assert_eq!(to_conn_id(from_conn_id(conn)), conn);
+            assert!(from_conn_id(conn) != LISTENER && from_conn_id(conn) != WAKER);
         }
     }
 }

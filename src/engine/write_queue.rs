@@ -58,11 +58,11 @@ impl WriteQueue {
 
     /// Returns the bytes in private memory rather than in delivery blocks.
     pub(super) fn backlog_bytes(&self) -> usize {
-        self.backlog.as_ref().map_or(0, |backlog| backlog.bytes() + backlog.encrypted())
+        self.backlog.as_ref().map_or(0, |backlog| backlog.bytes() + backlog.encoded_bytes())
     }
 
     /// Returns the unsent bytes of an HTTP head, and of anything before it.
-    pub(super) const fn head_left(&self) -> usize {
+    pub(super) const fn unsent_head_bytes(&self) -> usize {
         self.head_left as usize
     }
 
@@ -74,14 +74,14 @@ impl WriteQueue {
     }
 
     /// Returns how many of [`Self::bytes`] are already encrypted or compressed, and are stored with the connection.
-    pub(super) fn encrypted(&self) -> usize {
-        self.backlog.as_ref().map_or(0, |backlog| backlog.encrypted())
+    pub(super) fn encoded_bytes(&self) -> usize {
+        self.backlog.as_ref().map_or(0, |backlog| backlog.encoded_bytes())
     }
 
     /// Records how many encrypted or compressed bytes are stored with the connection.
-    pub(super) fn set_encrypted(&mut self, bytes: usize) {
-        self.bytes = self.bytes - self.encrypted() + bytes;
-        self.backlog.get_or_insert_default().set_encrypted(bytes);
+    pub(super) fn set_encoded_bytes(&mut self, bytes: usize) {
+        self.bytes = self.bytes - self.encoded_bytes() + bytes;
+        self.backlog.get_or_insert_default().set_encoded_bytes(bytes);
         self.backlog.take_if(|backlog| backlog.is_empty());
     }
 
@@ -115,9 +115,9 @@ impl WriteQueue {
 
     /// Inserts a message after the front piece, which may be partly sent, and after all pieces with [`PRIORITY_MARK`].
     /// The queue must have a piece, and no unsent HTTP head.
-    pub(super) fn insert_ahead(&mut self, blocks: &mut Blocks, message: &[u8]) {
+    pub(super) fn insert_with_priority(&mut self, blocks: &mut Blocks, message: &[u8]) {
         let (mut pieces, mut after) = (0, 0);
-        self.unsent(&mut |piece| {
+        self.for_each_unsent(&mut |piece| {
             after = if piece.mark == PRIORITY_MARK { pieces } else { after };
             pieces += 1;
         });
@@ -140,11 +140,11 @@ impl WriteQueue {
     pub(super) fn push_head(&mut self, blocks: &mut Blocks, run: Run) {
         let queued = self.push(blocks, run, 0);
         debug_assert!(queued, "an HTTP head must be queued in the iteration that wrote it");
-        self.head_left = u32::try_from(self.bytes - self.encrypted()).unwrap_or(u32::MAX);
+        self.head_left = u32::try_from(self.bytes - self.encoded_bytes()).unwrap_or(u32::MAX);
     }
 
     /// Visits the unsent pieces in order.
-    pub(super) fn unsent(&self, visit: &mut dyn FnMut(Unsent)) {
+    pub(super) fn for_each_unsent(&self, visit: &mut dyn FnMut(Unsent)) {
         let mut sent = self.sent;
         let backlog = self.backlog.iter().flat_map(|backlog| backlog.pieces());
         let slices = self.slices().map(|slice| QueuedPiece { len: slice.len, mark: slice.mark });
@@ -167,7 +167,12 @@ impl WriteQueue {
     }
 
     /// Returns up to `bytes_max` unsent bytes as one slice. They are copied into `scratch` if they span several parts.
-    pub(super) fn contiguous<'a>(&'a self, blocks: &'a Blocks, bytes_max: usize, scratch: &'a mut Vec<u8>) -> &'a [u8] {
+    pub(super) fn contiguous_prefix<'a>(
+        &'a self,
+        blocks: &'a Blocks,
+        bytes_max: usize,
+        scratch: &'a mut Vec<u8>,
+    ) -> &'a [u8] {
         let len = self.bytes.min(bytes_max);
         if let Some(whole) = self.first_part(blocks).get(..len) {
             return whole;
@@ -216,11 +221,15 @@ impl WriteQueue {
 
     /// Drops the unsent bytes, except the rest of a partly sent message or of an HTTP head. If `message_len` cannot
     /// measure a message, the rest of its piece is kept.
-    pub(super) fn cut(&mut self, blocks: &mut Blocks, message_len: fn(&[u8]) -> Option<usize>) {
+    pub(super) fn truncate_at_message_boundary(
+        &mut self,
+        blocks: &mut Blocks,
+        message_len: fn(&[u8]) -> Option<usize>,
+    ) {
         let keep = if self.head_left > 0 {
             self.head_left as usize
         } else {
-            next_boundary(self.front(blocks), self.sent as usize, message_len) - self.sent as usize
+            next_message_boundary(self.front(blocks), self.sent as usize, message_len) - self.sent as usize
         };
         self.truncate(blocks, keep);
     }
@@ -234,17 +243,17 @@ impl WriteQueue {
 
     /// Moves all slices up to the last one in a block older than `age` into the backlog. A large block that only this
     /// queue refers to is moved without copying. Returns the bytes moved.
-    pub(super) fn detach(&mut self, blocks: &mut Blocks, age: u64) -> usize {
+    pub(super) fn move_to_backlog(&mut self, blocks: &mut Blocks, age: u64) -> usize {
         let old = self.slices().enumerate().filter(|(_, slice)| blocks.age(slice) < age);
         let Some((last, _)) = old.last() else { return 0 };
         let backlog = self.backlog.get_or_insert_default();
         let before = backlog.bytes();
         for _ in 0..=last {
             let slice = std::mem::replace(&mut self.first, self.more.pop_front().unwrap_or_default());
-            if let Some(memory) = blocks.take(slice) {
-                backlog.take_over(memory, slice.len, slice.mark);
+            if let Some(memory) = blocks.take_unshared_memory(slice) {
+                backlog.push_owned(memory, slice.len, slice.mark);
             } else {
-                backlog.copy(blocks.bytes(&slice), slice.mark);
+                backlog.push_copy(blocks.bytes(&slice), slice.mark);
                 blocks.release(slice);
             }
         }
@@ -306,7 +315,7 @@ impl WriteQueue {
             }
             kept
         });
-        self.bytes = keep + self.encrypted();
+        self.bytes = keep + self.encoded_bytes();
         // The front piece may end exactly where the socket stopped.
         self.advance(blocks, 0);
     }
@@ -321,7 +330,7 @@ impl WriteQueue {
 }
 
 /// Returns the first message boundary in `piece` at or after `sent`.
-fn next_boundary(piece: &[u8], sent: usize, message_len: fn(&[u8]) -> Option<usize>) -> usize {
+fn next_message_boundary(piece: &[u8], sent: usize, message_len: fn(&[u8]) -> Option<usize>) -> usize {
     let mut end = 0;
     while end < sent {
         let rest = piece.get(end..).unwrap_or_default();
@@ -343,19 +352,19 @@ mod tests {
         bytes.first().map(|len| 1 + usize::from(*len))
     }
 
-    fn message(len: u8, filler: u8) -> Vec<u8> {
+    fn length_prefixed_message(len: u8, filler: u8) -> Vec<u8> {
         let mut message = vec![filler; usize::from(len) + 1];
         message[0] = len;
         message
     }
 
-    fn unsent(queue: &WriteQueue) -> Vec<(u64, usize)> {
+    fn unsent_pieces(queue: &WriteQueue) -> Vec<(u64, usize)> {
         let mut pieces = Vec::new();
-        queue.unsent(&mut |piece| pieces.push((piece.mark, piece.bytes)));
+        queue.for_each_unsent(&mut |piece| pieces.push((piece.mark, piece.bytes)));
         pieces
     }
 
-    fn content(queue: &WriteQueue, blocks: &Blocks) -> Vec<u8> {
+    fn queued_bytes(queue: &WriteQueue, blocks: &Blocks) -> Vec<u8> {
         queue.parts(blocks).collect::<Vec<_>>().concat()
     }
 
@@ -369,7 +378,7 @@ mod tests {
         let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
         push(&mut queue, &mut blocks, 0, b"one", 103);
         push(&mut queue, &mut blocks, 0, b"two", 7);
-        assert_eq!(unsent(&queue), [(103, 3), (7, 3)]);
+        assert_eq!(unsent_pieces(&queue), [(103, 3), (7, 3)]);
     }
 
     #[test]
@@ -378,75 +387,75 @@ mod tests {
         push(&mut queue, &mut blocks, 0, b"one", 103);
         push(&mut queue, &mut blocks, 0, b"two", 106);
         push(&mut queue, &mut blocks, 1, b"three", 3);
-        assert_eq!(unsent(&queue), [(106, 6), (3, 5)]);
+        assert_eq!(unsent_pieces(&queue), [(106, 6), (3, 5)]);
         queue.advance(&mut blocks, 4);
-        assert_eq!(unsent(&queue), [(106, 2), (3, 5)]);
-        assert_eq!(content(&queue, &blocks), b"wothree");
+        assert_eq!(unsent_pieces(&queue), [(106, 2), (3, 5)]);
+        assert_eq!(queued_bytes(&queue, &blocks), b"wothree");
         queue.advance(&mut blocks, 7);
         assert!(queue.is_empty());
-        assert_eq!(unsent(&queue), []);
+        assert_eq!(unsent_pieces(&queue), []);
     }
 
     #[test]
-    fn a_cut_leaves_whole_messages_only() {
+    fn truncation_leaves_only_whole_messages() {
         for sent in 0..=9 {
             let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
             for (lane, mark) in [(0, 1), (0, 2), (1, 3)] {
-                push(&mut queue, &mut blocks, lane, &message(2, b'x'), mark);
+                push(&mut queue, &mut blocks, lane, &length_prefixed_message(2, b'x'), mark);
             }
             queue.advance(&mut blocks, sent);
-            queue.cut(&mut blocks, message_len);
+            queue.truncate_at_message_boundary(&mut blocks, message_len);
             assert_eq!(queue.bytes(), (3 - sent % 3) % 3, "sent {sent}");
-            assert_eq!(content(&queue, &blocks).len(), queue.bytes());
+            assert_eq!(queued_bytes(&queue, &blocks).len(), queue.bytes());
             queue.clear(&mut blocks);
-            blocks.end_turn();
+            blocks.end_iteration();
         }
     }
 
     #[test]
-    fn cut_keeps_a_partly_sent_head_and_drops_the_rest() {
+    fn truncation_keeps_a_partly_sent_head_and_drops_the_rest() {
         let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
         let head = blocks.write_private(b"HTTP/1.1 101\r\n\r\n");
         queue.push_head(&mut blocks, head);
-        let run = blocks.write_private(&message(5, b'x'));
+        let run = blocks.write_private(&length_prefixed_message(5, b'x'));
         assert!(queue.push(&mut blocks, run, 1));
         queue.advance(&mut blocks, 4);
-        queue.cut(&mut blocks, message_len);
-        assert_eq!(content(&queue, &blocks), b"/1.1 101\r\n\r\n");
+        queue.truncate_at_message_boundary(&mut blocks, message_len);
+        assert_eq!(queued_bytes(&queue, &blocks), b"/1.1 101\r\n\r\n");
     }
 
     #[test]
-    fn a_message_whose_length_is_unknown_stays_whole() {
+    fn truncation_keeps_a_message_of_unknown_length_whole() {
         let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
         push(&mut queue, &mut blocks, 0, b"abcdef", 1);
         queue.advance(&mut blocks, 2);
-        queue.cut(&mut blocks, |_| None);
-        assert_eq!(content(&queue, &blocks), b"cdef");
+        queue.truncate_at_message_boundary(&mut blocks, |_| None);
+        assert_eq!(queued_bytes(&queue, &blocks), b"cdef");
     }
 
     #[test]
-    fn detaching_frees_the_blocks_and_keeps_marks() {
+    fn moving_to_the_backlog_frees_the_blocks_and_keeps_marks() {
         let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
         for mark in 1..=3 {
             push(&mut queue, &mut blocks, 0, &[mark as u8; BLOCK_BYTES], mark);
         }
         queue.advance(&mut blocks, 10);
-        let before = content(&queue, &blocks);
-        let age = blocks.age_to_free(BLOCK_BYTES);
-        assert_eq!(queue.detach(&mut blocks, age), 2 * BLOCK_BYTES);
-        blocks.end_turn();
+        let before = queued_bytes(&queue, &blocks);
+        let age = blocks.seal_oldest_over_limit(BLOCK_BYTES);
+        assert_eq!(queue.move_to_backlog(&mut blocks, age), 2 * BLOCK_BYTES);
+        blocks.end_iteration();
         assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES);
-        assert_eq!(unsent(&queue), [(1, BLOCK_BYTES - 10), (2, BLOCK_BYTES), (3, BLOCK_BYTES)]);
-        assert_eq!(content(&queue, &blocks), before);
+        assert_eq!(unsent_pieces(&queue), [(1, BLOCK_BYTES - 10), (2, BLOCK_BYTES), (3, BLOCK_BYTES)]);
+        assert_eq!(queued_bytes(&queue, &blocks), before);
         queue.advance(&mut blocks, BLOCK_BYTES);
-        assert_eq!(content(&queue, &blocks), before[BLOCK_BYTES..]);
+        assert_eq!(queued_bytes(&queue, &blocks), before[BLOCK_BYTES..]);
         assert!(queue.backlog_bytes() <= 2 * BLOCK_BYTES);
         queue.advance(&mut blocks, 2 * BLOCK_BYTES - 10);
         assert_eq!((queue.bytes(), queue.backlog_bytes()), (0, 0));
     }
 
     #[test]
-    fn detach_moves_a_large_unshared_piece_without_copying() {
+    fn large_unshared_piece_moves_to_the_backlog_without_copying() {
         let large = vec![7; 2 * BLOCK_BYTES];
         for shared in [false, true] {
             let (mut queue, mut other, mut blocks) = (WriteQueue::default(), WriteQueue::default(), Blocks::default());
@@ -461,13 +470,13 @@ mod tests {
                 let part = queue.parts(blocks).find(|part| part.len() >= large.len()).map(<[u8]>::as_ptr);
                 part.expect("the large message should be in one part")
             };
-            let (before, all) = (place(&queue, &blocks), content(&queue, &blocks));
-            let age = blocks.age_to_free(0);
-            assert_eq!(queue.detach(&mut blocks, age), all.len());
+            let (before, all) = (place(&queue, &blocks), queued_bytes(&queue, &blocks));
+            let age = blocks.seal_oldest_over_limit(0);
+            assert_eq!(queue.move_to_backlog(&mut blocks, age), all.len());
             assert_eq!(place(&queue, &blocks) == before, !shared);
-            assert_eq!(unsent(&queue), [(1, 5), (2, large.len()), (3, 6)]);
-            blocks.end_turn();
-            assert_eq!(content(&queue, &blocks), all);
+            assert_eq!(unsent_pieces(&queue), [(1, 5), (2, large.len()), (3, 6)]);
+            blocks.end_iteration();
+            assert_eq!(queued_bytes(&queue, &blocks), all);
             assert_eq!(blocks.bytes_in_use(), if shared { large.len() } else { 0 });
             queue.advance(&mut blocks, 5 + large.len());
             assert_eq!(queue.backlog_bytes(), 6);
@@ -485,7 +494,7 @@ mod tests {
         EndTurn,
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn arbitrary_step() -> impl Strategy<Value = Step> {
         prop_oneof![
             4 => (0..3_u8, any::<u8>()).prop_map(|(lane, len)| Step::Push { lane, len }),
             1 => Just(Step::PushLong),
@@ -501,7 +510,7 @@ mod tests {
     proptest! {
         /// After any sequence of operations, the unsent bytes equal those of a plain vector.
         #[test]
-        fn agrees_with_a_plain_vector(steps in proptest::collection::vec(step(), 1..80)) {
+        fn write_queue_behaves_like_a_plain_vector(steps in proptest::collection::vec(arbitrary_step(), 1..80)) {
             let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
             let mut model: Vec<u8> = Vec::new();
             // The bytes at the front of the model that belong to a partly sent message.
@@ -513,12 +522,12 @@ mod tests {
                 match step {
                     Step::Push { lane, len } => {
                         mark += 1;
-                        push(&mut queue, &mut blocks, lane, &message(len, mark as u8), mark);
-                        model.extend(message(len, mark as u8));
+                        push(&mut queue, &mut blocks, lane, &length_prefixed_message(len, mark as u8), mark);
+                        model.extend(length_prefixed_message(len, mark as u8));
                     }
                     Step::PushLong => {
                         mark += 1;
-                        let long = message(255, mark as u8).repeat(BLOCK_BYTES / 256 + 1);
+                        let long = length_prefixed_message(255, mark as u8).repeat(BLOCK_BYTES / 256 + 1);
                         push(&mut queue, &mut blocks, 0, &long, mark);
                         model.extend(long);
                     }
@@ -526,8 +535,8 @@ mod tests {
                     Step::InsertAhead(len) => {
                         mark += 1;
                         let at = inserted_end.max(queue.first_part(&blocks).len());
-                        let inserted = message(len, mark as u8);
-                        queue.insert_ahead(&mut blocks, &inserted);
+                        let inserted = length_prefixed_message(len, mark as u8);
+                        queue.insert_with_priority(&mut blocks, &inserted);
                         inserted_end = at + inserted.len();
                         model.splice(at..at, inserted);
                     }
@@ -543,24 +552,24 @@ mod tests {
                         inserted_end = inserted_end.saturating_sub(taken);
                     }
                     Step::Detach(keep) => {
-                        let age = blocks.age_to_free(keep * BLOCK_BYTES);
-                        queue.detach(&mut blocks, age);
+                        let age = blocks.seal_oldest_over_limit(keep * BLOCK_BYTES);
+                        queue.move_to_backlog(&mut blocks, age);
                     }
                     Step::Cut => {
-                        queue.cut(&mut blocks, message_len);
+                        queue.truncate_at_message_boundary(&mut blocks, message_len);
                         model.truncate(begun);
                         inserted_end = inserted_end.min(begun);
                     }
-                    Step::EndTurn => blocks.end_turn(),
+                    Step::EndTurn => blocks.end_iteration(),
                 }
                 prop_assert_eq!(queue.bytes(), model.len());
-                prop_assert_eq!(&content(&queue, &blocks), &model);
+                prop_assert_eq!(&queued_bytes(&queue, &blocks), &model);
                 let mut sum = 0;
-                queue.unsent(&mut |piece| sum += piece.bytes);
+                queue.for_each_unsent(&mut |piece| sum += piece.bytes);
                 prop_assert_eq!(sum, model.len());
             }
             queue.clear(&mut blocks);
-            blocks.end_turn();
+            blocks.end_iteration();
             // Each of the three lanes keeps its open block, and so do private messages.
             prop_assert!(blocks.bytes_in_use() <= 4 * BLOCK_BYTES);
         }

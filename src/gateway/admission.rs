@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use super::guard::Denial;
 use super::protocols::MailOf;
-use super::{Gateway, Handler, HandlerOf, cross_origin, reserve, routes};
+use super::{Gateway, Handler, HandlerOf, cross_origin, publisher_reserve, routes};
 use crate::auth::policy::ScopedToken;
-use crate::engine::service::{ConnId, HttpFault, Outbox, Post, Response, Service, Verdict};
-use crate::ops::auth::presented;
+use crate::engine::service::{ConnId, HttpError, Outbox, Post, Response, Service, Verdict};
+use crate::ops::auth::presented_token;
 use crate::ops::metrics::Endpoint;
 use crate::ops::origins::Origins;
 use crate::protocol::principal::Principal;
@@ -47,10 +47,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         head: &RequestHead<'_>,
     ) -> Verdict {
         if let Some(guard) = &mut self.guard {
-            guard.leave(conn);
+            guard.release_request(conn);
         }
         let target = Target::parse(head.target);
-        let stripped = self.must_ignore_header(head).then(|| head.without_field("authorization"));
+        let stripped = self.must_ignore_auth_header(head).then(|| head.without_field("authorization"));
         let head = stripped.as_ref().unwrap_or(head);
         let mut admitted = self.admit(out, conn, head, target, stripped.is_some());
         if out.out().is_above_limit(conn) && self.may_use_reserve(head) {
@@ -60,12 +60,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 Err(verdict) => matches!(verdict, Verdict::Defer) || head.method == "OPTIONS",
             };
             if !may_continue {
-                admitted = Err(Verdict::Respond(reserve::refuse(out.out())));
+                admitted = Err(Verdict::Respond(publisher_reserve::reject_connection(out.out())));
             }
         }
         let mut verdict = match admitted {
             Ok(AdmittedRequest { handler: Handler::Protocol(endpoint), segment, principal }) => {
-                let request = Request { head, target, segment, is_foreign: !self.cors.admits(head) };
+                let request = Request { head, target, segment, is_foreign: !self.cors.allows_write_or_upgrade(head) };
                 let verdict = self.protocols.on_request(out, conn, endpoint, &request, principal.as_ref());
                 if let (Some(guard), Verdict::Defer) = (&mut self.guard, &verdict) {
                     guard.keep_verification(conn);
@@ -73,20 +73,20 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 verdict
             }
             Ok(AdmittedRequest { handler: Handler::Own(endpoint), principal, .. }) => {
-                self.protocols.release(conn);
-                Verdict::Respond(self.serve(out.out(), endpoint, head, target, principal.as_deref()))
+                self.protocols.detach_connection(conn);
+                Verdict::Respond(self.serve_own_endpoint(out.out(), endpoint, head, target, principal.as_deref()))
             }
             Err(verdict) => {
-                self.protocols.release(conn);
+                self.protocols.detach_connection(conn);
                 verdict
             }
         };
         if let (Some(guard), Verdict::Respond(response)) = (&mut self.guard, &mut verdict) {
             // An answered request no longer counts toward the connection limits.
-            guard.leave(conn);
+            guard.release_request(conn);
             // An `EventSource` never reconnects after an error status, so a stream may need a retry message instead.
             if matches!(response.status, 429 | 503)
-                && let Some(retry) = self.temporary_refusal(HttpFault::Busy, head)
+                && let Some(retry) = self.temporary_refusal(HttpError::Busy, head)
             {
                 *response = retry;
             }
@@ -95,8 +95,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Returns whether the request's bearer header must not count, because a proxy added it for another origin's page.
-    fn must_ignore_header(&self, head: &RequestHead<'_>) -> bool {
-        let opens_session = || self.label(head) == Some(Endpoint::SessionEvents);
+    fn must_ignore_auth_header(&self, head: &RequestHead<'_>) -> bool {
+        let opens_session = || self.metric_label(head) == Some(Endpoint::SessionEvents);
         cross_origin::has_ambient_token(head, &self.config.origins, opens_session)
     }
 
@@ -117,25 +117,30 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             return refused(HttpCode::Misdirected, detail);
         }
         let changes = !matches!(head.method, "GET" | "HEAD" | "OPTIONS");
-        if (changes || self.config.origins == Origins::Own) && !self.cors.admits(head) {
+        if (changes || self.config.origins == Origins::Own) && !self.cors.allows_write_or_upgrade(head) {
             let detail = if self.config.origins == Origins::Own { FOREIGN_ORIGIN_ADMIN } else { FOREIGN_ORIGIN };
             return refused(HttpCode::ForbiddenOrigin, detail);
         }
-        let Some(Match { segment, route }) = self.find(target.path, head) else {
+        let Some(Match { segment, route }) = self.find_route(target.path, head) else {
             return refused(HttpCode::NotFound, routes::not_found_detail(target.path));
         };
         let (auth, handler) = match route {
             Route::To(auth, handler) => (auth, handler),
-            Route::Preflight(allow) => return Err(Verdict::Respond(self.cors.preflight(allow, head))),
+            Route::Preflight(allow) => return Err(Verdict::Respond(self.cors.preflight_response(allow, head))),
             Route::NotAllowed(allow) => {
-                return Err(Verdict::Respond(self.refuse(target.path, Refused::Method, ("allow", Cow::Owned(allow)))));
+                return Err(Verdict::Respond(self.error_response_with_header(
+                    target.path,
+                    Refused::Method,
+                    ("allow", Cow::Owned(allow)),
+                )));
             }
         };
 
-        if is_header_ignored && self.needs_header(head, target, auth) {
+        if is_header_ignored && self.needs_auth_header(head, target, auth) {
             return refused(HttpCode::ForbiddenOrigin, AMBIENT_TOKEN);
         }
-        let token = if self.guard.is_some() { self.scoped_token(out.out(), conn, head, target, auth)? } else { None };
+        let token =
+            if self.guard.is_some() { self.verify_scoped_token(out.out(), conn, head, target, auth)? } else { None };
         if token.is_none() {
             self.check_shared_token(head, target, auth).map_err(Verdict::Respond)?;
         }
@@ -147,14 +152,15 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Returns whether the route needs a token, and the request has none in its query.
-    fn needs_header(&self, head: &RequestHead<'_>, target: Target<'_>, auth: Auth) -> bool {
+    fn needs_auth_header(&self, head: &RequestHead<'_>, target: Target<'_>, auth: Auth) -> bool {
         let needs_token = match auth {
             Auth::Open => false,
             Auth::Own => true,
             Auth::Token | Auth::TokenOrForbidden => self.config.access.control_enabled(),
         };
         needs_token
-            && !(self.accepts_query_token(head.method, target.path) && target.first_lossy("access_token").is_some())
+            && !(self.accepts_query_token(head.method, target.path)
+                && target.first_value_lossy("access_token").is_some())
     }
 
     /// Returns whether the request's host is allowed. A request without `Host` (HTTP/1.0) passes, because browsers
@@ -163,7 +169,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let Some(hosts) = &self.config.hosts else { return true };
         // An absolute-form target overrides `Host` (RFC 9112 §3.2.2).
         let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"));
-        host.is_none_or(|host| hosts.include(host))
+        host.is_none_or(|host| hosts.allows(host))
     }
 
     /// Verifies the request's scoped token, which a client may present instead of `AEP_TOKEN`.
@@ -171,7 +177,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Returns `None` if the request has no scoped token or needs none. An open route ignores an invalid token. A route
     /// that authenticates clients itself takes only the JWTs that sign in to an account.
     #[inline(never)]
-    fn scoped_token(
+    fn verify_scoped_token(
         &mut self,
         out: &dyn Outbox,
         conn: ConnId,
@@ -180,9 +186,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         auth: Auth,
     ) -> Result<Option<Arc<ScopedToken>>, Verdict> {
         let accepts_query =
-            self.accepts_query_token(head.method, target.path) && self.label(head) != Some(Endpoint::Devices);
-        let query = target.first_lossy("access_token").filter(|_| accepts_query);
-        let Some(text) = presented(head.field("authorization"), query.as_deref()) else { return Ok(None) };
+            self.accepts_query_token(head.method, target.path) && self.metric_label(head) != Some(Endpoint::Devices);
+        let query = target.first_value_lossy("access_token").filter(|_| accepts_query);
+        let Some(text) = presented_token(head.field("authorization"), query.as_deref()) else { return Ok(None) };
         if auth != Auth::Own && self.is_authorized(head, target) {
             return Ok(None);
         }
@@ -193,7 +199,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         match guard.authenticate(out, conn, text).ok_or(Verdict::Defer)? {
             Ok(token) => Ok(Some(token)),
             Err(_) if auth == Auth::Open => Ok(None),
-            Err(denial) => Err(self.deny(conn, target, denial)),
+            Err(denial) => Err(self.deny_access(conn, target, denial)),
         }
     }
 
@@ -201,11 +207,14 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     fn check_shared_token(&self, head: &RequestHead<'_>, target: Target<'_>, auth: Auth) -> Result<(), Response> {
         match auth {
             Auth::TokenOrForbidden if !self.config.access.control_enabled() => {
-                Err(self.refusal_for_path(target.path, Refused::Forbidden))
+                Err(self.error_response_for_path(target.path, Refused::Forbidden))
             }
-            Auth::Token | Auth::TokenOrForbidden if !self.is_authorized(head, target) => {
-                Err(self.refuse(target.path, Refused::Unauthorized, ("www-authenticate", Cow::Borrowed("Bearer"))))
-            }
+            Auth::Token | Auth::TokenOrForbidden if !self.is_authorized(head, target) => Err(self
+                .error_response_with_header(
+                    target.path,
+                    Refused::Unauthorized,
+                    ("www-authenticate", Cow::Borrowed("Bearer")),
+                )),
             Auth::Open | Auth::Own | Auth::Token | Auth::TokenOrForbidden => Ok(()),
         }
     }
@@ -215,7 +224,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let access = &self.config.access;
         access.permits(head.field("authorization"), None)
             || (self.accepts_query_token(head.method, target.path)
-                && access.permits(None, target.first_lossy("access_token").as_deref()))
+                && access.permits(None, target.first_value_lossy("access_token").as_deref()))
     }
 
     /// Returns whether the token may be in the query. Browsers cannot set headers on EventSource and WebSocket, and
@@ -234,23 +243,30 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         target: Target<'_>,
         token: Option<Arc<ScopedToken>>,
     ) -> Result<(), Verdict> {
-        let label = self.label(head);
+        let label = self.metric_label(head);
         let Some(guard) = &mut self.guard else { return Ok(()) };
-        guard.enter(out, conn, head, label, token).map_err(|denial| self.deny(conn, target, denial))
+        guard.register_request(out, conn, head, label, token).map_err(|denial| self.deny_access(conn, target, denial))
     }
 
     /// Builds an error response in the format of the path's protocol, with `field` as its first header.
-    fn refuse(&self, path: &str, refused: Refused, field: (&'static str, Cow<'static, str>)) -> Response {
-        let mut response = self.refusal_for_path(path, refused);
+    fn error_response_with_header(
+        &self,
+        path: &str,
+        refused: Refused,
+        field: (&'static str, Cow<'static, str>),
+    ) -> Response {
+        let mut response = self.error_response_for_path(path, refused);
         response.fields.insert(0, field);
         response
     }
 
-    fn refusal_for_path(&self, path: &str, refused: Refused) -> Response {
-        self.protocols.refuse(path, refused).unwrap_or_else(|| refusal::refused_response(refused))
+    fn error_response_for_path(&self, path: &str, refused: Refused) -> Response {
+        self.protocols.error_response_for_path(path, refused).unwrap_or_else(|| refusal::rejection_response(refused))
     }
 
-    fn deny(&self, conn: ConnId, target: Target<'_>, denial: Denial) -> Verdict {
-        Verdict::Respond(denial.response(|refused| self.protocols.refuse_access(conn, Some(target.path), refused)))
+    fn deny_access(&self, conn: ConnId, target: Target<'_>, denial: Denial) -> Verdict {
+        Verdict::Respond(
+            denial.into_response(|refused| self.protocols.access_error_response(conn, Some(target.path), refused)),
+        )
     }
 }

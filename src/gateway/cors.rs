@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use crate::engine::service::Response;
 use crate::ops::origins::Origins;
 use crate::wire::http1::RequestHead;
-use crate::wire::http1::answer::Fields;
+use crate::wire::http1::response_value::Fields;
 
 const ALLOW_HEADERS: &str =
     "authorization, content-type, aep-version, last-event-id, cache-control, accept, content-encoding";
@@ -28,7 +28,7 @@ impl Cors {
 
     /// Adds the CORS headers for any response to a request, including errors. `head` is `None` if the request cannot be
     /// parsed.
-    pub(super) fn add_fields(&self, head: Option<&RequestHead<'_>>, fields: &mut Fields) {
+    pub(super) fn add_headers(&self, head: Option<&RequestHead<'_>>, fields: &mut Fields) {
         if self.origins == Origins::Own {
             return;
         }
@@ -36,7 +36,7 @@ impl Cors {
             return fields.push(("access-control-allow-origin", Cow::Borrowed("*")));
         }
         fields.push(("vary", Cow::Borrowed("Origin")));
-        let origin = head.and_then(only_origin);
+        let origin = head.and_then(single_origin);
         let allowed = origin.filter(|origin| self.origins.allows(origin));
         if let Some(origin) = allowed.and_then(|origin| std::str::from_utf8(origin).ok()) {
             fields.push(("access-control-allow-origin", Cow::Owned(origin.to_owned())));
@@ -44,9 +44,9 @@ impl Cors {
     }
 
     /// Builds the response to `OPTIONS`. A forbidden origin gets no CORS methods or headers.
-    pub(super) fn preflight(&self, allow: String, head: &RequestHead<'_>) -> Response {
+    pub(super) fn preflight_response(&self, allow: String, head: &RequestHead<'_>) -> Response {
         let mut fields = Vec::new();
-        if self.allows(head) {
+        if self.allows_read(head) {
             fields.push(("access-control-allow-methods", Cow::Owned(allow.clone())));
             fields.push(("access-control-allow-headers", Cow::Borrowed(ALLOW_HEADERS)));
             fields.push(("access-control-max-age", Cow::Borrowed(MAX_AGE)));
@@ -59,25 +59,25 @@ impl Cors {
     ///
     /// CORS does not prevent either: a browser may send the request and only hide the response. Browsers send `Origin`
     /// with both, so a request without it passes. Any other needs exactly one allowed `Origin`, unless all are allowed.
-    pub(super) fn admits(&self, head: &RequestHead<'_>) -> bool {
-        head.field("origin").is_none() || self.allows(head)
+    pub(super) fn allows_write_or_upgrade(&self, head: &RequestHead<'_>) -> bool {
+        head.field("origin").is_none() || self.allows_read(head)
     }
 
     /// Returns whether the request's origin may read the response.
-    fn allows(&self, head: &RequestHead<'_>) -> bool {
+    fn allows_read(&self, head: &RequestHead<'_>) -> bool {
         if self.origins == Origins::Own {
             let host = head.field("host").unwrap_or_default();
             let schemes = [&b"http://"[..], b"https://"];
             let own =
-                only_origin(head).and_then(|origin| schemes.iter().find_map(|scheme| origin.strip_prefix(*scheme)));
+                single_origin(head).and_then(|origin| schemes.iter().find_map(|scheme| origin.strip_prefix(*scheme)));
             return own.is_some_and(|authority| authority.eq_ignore_ascii_case(host));
         }
-        !self.depends_on_origin() || only_origin(head).is_some_and(|origin| self.origins.allows(origin))
+        !self.depends_on_origin() || single_origin(head).is_some_and(|origin| self.origins.allows(origin))
     }
 }
 
 /// Returns the request's `Origin` if it has exactly one.
-fn only_origin<'a>(head: &RequestHead<'a>) -> Option<&'a [u8]> {
+fn single_origin<'a>(head: &RequestHead<'a>) -> Option<&'a [u8]> {
     let mut origins = head.fields_named("origin");
     origins.next().filter(|_| origins.next().is_none())
 }
@@ -86,7 +86,7 @@ fn only_origin<'a>(head: &RequestHead<'a>) -> Option<&'a [u8]> {
 mod tests {
     use super::*;
 
-    fn head(fields: &str) -> String {
+    fn request_head(fields: &str) -> String {
         format!("GET /socket HTTP/1.1\r\nHost: r\r\n{fields}\r\n")
     }
 
@@ -103,11 +103,11 @@ mod tests {
             ("Origin: null\r\n", false),
             ("Origin: https://good.example\r\nOrigin: https://good.example\r\n", false),
         ] {
-            let text = head(fields);
+            let text = request_head(fields);
             let head = RequestHead::decode_whole(text.as_bytes()).unwrap();
-            assert_eq!(cors.admits(&head), may, "{fields}");
+            assert_eq!(cors.allows_write_or_upgrade(&head), may, "{fields}");
             let mut added = Vec::new();
-            cors.add_fields(Some(&head), &mut added);
+            cors.add_headers(Some(&head), &mut added);
             let told = added.iter().any(|(name, _)| *name == "access-control-allow-origin");
             assert_eq!(told, may && !fields.is_empty(), "{fields}");
         }

@@ -8,12 +8,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use subtle::ConstantTimeEq;
 
-use crate::ops::auth::{hash, presented};
+use crate::ops::auth::{hash, presented_token};
 use crate::ops::origins::Origins;
 use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
 
-/// The response header that carries the [`page_key`]. CORS does not expose it, so other origins cannot read it.
+/// The response header that carries the [`same_origin_key`]. CORS does not expose it, so other origins cannot read it.
 pub(super) const PAGE_KEY_HEADER: &str = "aep-page-key";
 const PAGE_KEY_PARAMETER: &str = "page_key";
 
@@ -23,7 +23,7 @@ const PAGE_KEY_PARAMETER: &str = "page_key";
 /// `opens_session` tells whether the request is for a session's stream. That GET affects the session's deliveries, so
 /// it does harm even if the page cannot read the response.
 pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins, opens_session: impl Fn() -> bool) -> bool {
-    if presented(head.field("authorization"), None).is_none() {
+    if presented_token(head.field("authorization"), None).is_none() {
         return false;
     }
     let (site, origin) = (head.field("sec-fetch-site"), head.field("origin"));
@@ -35,10 +35,10 @@ pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins, opens
         (Some(_), _) => !is_navigation(head) || opens_session(),
         (None, Some(origin)) => !is_own_origin(head, origin) && !is_json_from_own_host(head, origin),
         // An image or a link has no `Origin`. A page can suppress `Referer`, but cannot forge it.
-        (None, None) => may_be_embedded(head) && opens_session() && !has_own_referrer(head),
+        (None, None) => may_be_browser_subresource(head) && opens_session() && !has_same_origin_referrer(head),
     };
     let is_listed = || matches!(origins, Origins::Listed(_)) && origin.is_some_and(|origin| origins.allows(origin));
-    is_foreign && !is_listed() && !may_have_set_header(head, origins) && !has_page_key(head)
+    is_foreign && !is_listed() && !may_have_set_auth_header(head, origins) && !has_same_origin_key(head)
 }
 
 /// Returns whether the request loads a URL in a tab, as a link does. The linking page cannot read the response.
@@ -46,19 +46,19 @@ fn is_navigation(head: &RequestHead<'_>) -> bool {
     head.method == "GET" && head.field("sec-fetch-dest") == Some(b"document")
 }
 
-fn has_browser_agent(head: &RequestHead<'_>) -> bool {
+fn has_browser_user_agent(head: &RequestHead<'_>) -> bool {
     head.field("user-agent").is_some_and(|agent| agent.starts_with(b"Mozilla/"))
 }
 
 /// Returns whether a browser can have made a request that has neither `Origin` nor `Sec-Fetch-Site`.
 ///
 /// A page can change `Accept-Language` but cannot remove it. Only Node's `fetch` sends `Sec-Fetch-Mode` alone.
-fn may_be_embedded(head: &RequestHead<'_>) -> bool {
+fn may_be_browser_subresource(head: &RequestHead<'_>) -> bool {
     let has_page_headers = head.field("accept-language").is_some() || head.field("referer").is_some();
-    has_browser_agent(head) && has_page_headers && head.field("sec-fetch-mode").is_none()
+    has_browser_user_agent(head) && has_page_headers && head.field("sec-fetch-mode").is_none()
 }
 
-fn has_own_referrer(head: &RequestHead<'_>) -> bool {
+fn has_same_origin_referrer(head: &RequestHead<'_>) -> bool {
     let Some(url) = head.field("referer") else { return false };
     // The third slash starts the path.
     let path = url.iter().enumerate().filter(|(_, byte)| **byte == b'/').nth(2);
@@ -68,23 +68,23 @@ fn has_own_referrer(head: &RequestHead<'_>) -> bool {
 /// Returns the key with which a page shows that it has the relay's origin, even if a proxy rewrites `Host`.
 ///
 /// The key is derived from the bearer header, so it differs between users and is valid on every relay of a cluster.
-pub(super) fn page_key(head: &RequestHead<'_>) -> Option<String> {
-    let token = presented(head.field("authorization"), None)?;
+pub(super) fn same_origin_key(head: &RequestHead<'_>) -> Option<String> {
+    let token = presented_token(head.field("authorization"), None)?;
     Some(URL_SAFE_NO_PAD.encode(hash(&[b"page key\0", token].concat())))
 }
 
-fn has_page_key(head: &RequestHead<'_>) -> bool {
-    let sent = Target::parse(head.target).first_lossy(PAGE_KEY_PARAMETER);
-    sent.zip(page_key(head)).is_some_and(|(sent, key)| sent.as_bytes().ct_eq(key.as_bytes()).into())
+fn has_same_origin_key(head: &RequestHead<'_>) -> bool {
+    let sent = Target::parse(head.target).first_value_lossy(PAGE_KEY_PARAMETER);
+    sent.zip(same_origin_key(head)).is_some_and(|(sent, key)| sent.as_bytes().ct_eq(key.as_bytes()).into())
 }
 
 /// Returns whether the sender of a request from an unlisted origin can have set its `Authorization` header.
 ///
 /// A page can do so only with a CORS request. That request has no cookies, because the relay's preflight response
 /// never allows credentials. A program can set any header.
-fn may_have_set_header(head: &RequestHead<'_>, origins: &Origins) -> bool {
+fn may_have_set_auth_header(head: &RequestHead<'_>, origins: &Origins) -> bool {
     if head.field("sec-websocket-key").is_some() {
-        return is_websocket_of_program(head);
+        return is_non_browser_websocket(head);
     }
     // Unless every origin is allowed, the page's preflight would have failed.
     let lacks_preflight = *origins != Origins::Any && head.field("sec-fetch-site").is_some();
@@ -94,9 +94,9 @@ fn may_have_set_header(head: &RequestHead<'_>, origins: &Origins) -> bool {
 }
 
 /// Returns whether a WebSocket request comes from a library or a desktop app. A page can set none of its headers.
-fn is_websocket_of_program(head: &RequestHead<'_>) -> bool {
+fn is_non_browser_websocket(head: &RequestHead<'_>) -> bool {
     let has_fetch_site = head.field("sec-fetch-site").is_some();
-    if !has_browser_agent(head) && !has_fetch_site && head.field("accept-language").is_none() {
+    if !has_browser_user_agent(head) && !has_fetch_site && head.field("accept-language").is_none() {
         return true;
     }
     let origin = head.field("origin").unwrap_or_default();

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tracing::debug;
 
-use crate::auth::jwt::{TokenFault, is_jwt};
+use crate::auth::jwt::{TokenError, is_jwt};
 use crate::auth::policy::ScopedToken;
 use crate::auth::usage::{ClientUsage, ConnectionPermit};
 use crate::base::time::Deadline;
@@ -20,12 +20,12 @@ use crate::ops::metrics::Endpoint;
 use crate::ops::principals::PrincipalPermit;
 use crate::protocol::AccessRefusal;
 use crate::protocol::body::BodyKind;
-use crate::protocol::by_conn::ByConn;
-use crate::protocol::moment::milliseconds;
+use crate::protocol::conn_map::ConnMap;
+use crate::protocol::moment::unix_millis;
 use crate::protocol::principal::TokenLapse;
 use crate::wire::http1::RequestHead;
 
-use tokens::{AuthLink, DeferredToken, TokenResolver};
+use tokens::{DeferredToken, SharedAuth, TokenResolver};
 
 /// How often a core compares the wall clock, which may jump, with the earliest expiry.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -45,9 +45,9 @@ pub(super) struct Denial(AccessRefusal, Option<(&'static str, String)>);
 
 impl Denial {
     /// Counts a refused token, and returns its denial.
-    fn of(out: &dyn Outbox, fault: TokenFault) -> Self {
-        out.extra_metrics().tokens_refused.increment(fault.label());
-        if let TokenFault::Unavailable(reason, seconds) = fault {
+    fn from_token_error(out: &dyn Outbox, fault: TokenError) -> Self {
+        out.extra_metrics().tokens_refused.increment(fault.metric_label());
+        if let TokenError::Unavailable(reason, seconds) = fault {
             return Self(AccessRefusal::Unverifiable(reason), Some(("retry-after", seconds.to_string())));
         }
         let challenge = format!("Bearer error=\"invalid_token\", error_description=\"{}\"", fault.reason());
@@ -59,7 +59,7 @@ impl Denial {
     }
 
     /// Builds the response. `format` builds a refusal in the error format of the request's protocol.
-    pub(super) fn response(self, format: impl FnOnce(AccessRefusal) -> Response) -> Response {
+    pub(super) fn into_response(self, format: impl FnOnce(AccessRefusal) -> Response) -> Response {
         let mut response = format(self.0);
         if let Some((name, value)) = self.1 {
             response.fields.retain(|(other, _)| *other != name);
@@ -92,7 +92,7 @@ pub(super) struct MovedAccess {
 pub(super) struct ClientGuard {
     tokens: TokenResolver,
     usage: Arc<ClientUsage>,
-    requests: ByConn<GuardedRequest>,
+    requests: ConnMap<GuardedRequest>,
     check_at: Deadline,
     /// No token of a stream or WebSocket expires before this time, in milliseconds since 1970.
     earliest_expiry: u64,
@@ -104,17 +104,17 @@ pub(super) struct ClientGuard {
 
 impl ClientGuard {
     /// Creates a guard if the current settings need one.
-    pub(super) fn if_needed(link: &Arc<AuthLink>) -> Option<Box<Self>> {
+    pub(super) fn new_if_needed(link: &Arc<SharedAuth>) -> Option<Box<Self>> {
         let authority = &link.authority;
         (!authority.policy().is_empty() || authority.usage.limits.address_connections.is_some())
             .then(|| Self::new(link))
     }
 
-    pub(super) fn new(link: &Arc<AuthLink>) -> Box<Self> {
+    pub(super) fn new(link: &Arc<SharedAuth>) -> Box<Self> {
         Box::new(Self {
             tokens: TokenResolver::new(Arc::clone(link)),
             usage: Arc::clone(&link.authority.usage),
-            requests: ByConn::default(),
+            requests: ConnMap::default(),
             check_at: Deadline(0),
             earliest_expiry: u64::MAX,
             scanned_version: 0,
@@ -136,12 +136,12 @@ impl ClientGuard {
     ) -> Option<Result<Arc<ScopedToken>, Denial>> {
         Some(self.tokens.resolve(out, conn, token)?.map_err(|fault| {
             debug!(conn = %ConnName(out.core(), conn), reason = fault.reason(), "token refused");
-            Denial::of(out, fault)
+            Denial::from_token_error(out, fault)
         }))
     }
 
     /// Records a request that goes to a protocol, unless it exceeds a connection limit.
-    pub(super) fn enter(
+    pub(super) fn register_request(
         &mut self,
         out: &dyn Outbox,
         conn: ConnId,
@@ -155,7 +155,7 @@ impl ClientGuard {
                 endpoint,
                 Some(Endpoint::Stream | Endpoint::Socket | Endpoint::SessionEvents | Endpoint::DeviceSocket)
             );
-        let permits = is_long_lived.then(|| self.count_connection(out, conn, head, token.as_deref())).transpose()?;
+        let permits = is_long_lived.then(|| self.acquire_permits(out, conn, head, token.as_deref())).transpose()?;
         if is_long_lived || token.is_some() {
             self.requests.insert(conn, GuardedRequest { token, is_long_lived, has_events, _permits: permits });
         }
@@ -163,7 +163,7 @@ impl ClientGuard {
     }
 
     /// Counts a stream or WebSocket for its address and its principal.
-    fn count_connection(
+    fn acquire_permits(
         &mut self,
         out: &dyn Outbox,
         conn: ConnId,
@@ -172,14 +172,17 @@ impl ClientGuard {
     ) -> Result<Permits, Denial> {
         let (limits, mut by_address) = (&self.usage.limits, None);
         if let Some(max) = limits.address_connections
-            && let Some(address) =
-                limits.proxies.client(out.peer(conn).map(|peer| peer.ip()), head.fields_named("x-forwarded-for"))
+            && let Some(address) = limits
+                .proxies
+                .client_address(out.peer(conn).map(|peer| peer.ip()), head.fields_named("x-forwarded-for"))
         {
-            by_address = Some(self.usage.connect(address, max).ok_or_else(|| Denial::over_limit(ADDRESS_FULL, 0))?);
+            by_address =
+                Some(self.usage.try_acquire_permit(address, max).ok_or_else(|| Denial::over_limit(ADDRESS_FULL, 0))?);
         }
         let principal = token.map_or(self.usage.principals.main(), |token| &token.principal.usage);
-        let by_principal =
-            principal.connect(out.is_above_limit(conn)).ok_or_else(|| Denial::over_limit(PRINCIPAL_FULL, 0))?;
+        let by_principal = principal
+            .try_acquire_permit(out.is_above_limit(conn))
+            .ok_or_else(|| Denial::over_limit(PRINCIPAL_FULL, 0))?;
         if let Some(token) = token {
             self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
         }
@@ -191,12 +194,12 @@ impl ClientGuard {
         let Some(GuardedRequest { token: Some(token), has_events, .. }) = self.requests.get(conn) else {
             return Ok(());
         };
-        let checked = self.tokens.policy().0.check(token, milliseconds(out.time_of_day()));
-        checked.map_err(|lapse| Denial::of(out, lapse.into()))?;
+        let checked = self.tokens.policy().0.check_still_valid(token, unix_millis(out.time_of_day()));
+        checked.map_err(|lapse| Denial::from_token_error(out, lapse.into()))?;
         if !has_events {
             return Ok(());
         }
-        let events = match BodyKind::of_tag(tag) {
+        let events = match BodyKind::from_tag(tag) {
             BodyKind::Single => 1,
             BodyKind::Lines => memchr::memchr_iter(b'\n', body).count() + usize::from(!body.ends_with(b"\n")),
         };
@@ -213,37 +216,37 @@ impl ClientGuard {
     }
 
     /// Forgets a connection's latest request, and releases its connection permits.
-    pub(super) fn leave(&mut self, conn: ConnId) {
+    pub(super) fn release_request(&mut self, conn: ConnId) {
         self.requests.remove(conn);
     }
 
     pub(super) fn on_closing(&mut self, conn: ConnId) {
-        self.leave(conn);
-        self.tokens.forget(conn);
+        self.release_request(conn);
+        self.tokens.remove_deferred(conn);
     }
 
     /// Keeps the token that has just admitted a request, because the request will be presented again.
     pub(super) fn keep_verification(&mut self, conn: ConnId) {
         if let Some(token) = self.requests.get(conn).and_then(|request| request.token.as_ref()) {
-            self.tokens.keep_last(conn, token);
+            self.tokens.keep_for_next_resolve(conn, token);
         }
     }
 
     /// Forgets a connection that leaves this core. It keeps its connection permits.
-    pub(super) fn move_out(&mut self, conn: ConnId) -> Option<MovedAccess> {
-        let verified = self.tokens.forget(conn);
+    pub(super) fn detach_for_move(&mut self, conn: ConnId) -> Option<MovedAccess> {
+        let verified = self.tokens.remove_deferred(conn);
         Some(MovedAccess { request: self.requests.remove(conn)?, verified })
     }
 
-    pub(super) fn move_in(&mut self, out: &dyn Outbox, conn: ConnId, access: MovedAccess) {
+    pub(super) fn attach_after_move(&mut self, out: &dyn Outbox, conn: ConnId, access: MovedAccess) {
         let MovedAccess { request, verified } = access;
         if let Some(token) = request.token.as_ref().filter(|_| request.is_long_lived) {
             // The scans of both cores may have missed the connection, so a lapsed token needs another one.
-            let is_valid = self.tokens.policy().0.check(token, milliseconds(out.time_of_day())).is_ok();
+            let is_valid = self.tokens.policy().0.check_still_valid(token, unix_millis(out.time_of_day())).is_ok();
             self.earliest_expiry = self.earliest_expiry.min(if is_valid { token.expires_ms } else { 0 });
         }
         if let Some(verified) = verified {
-            self.tokens.adopt(conn, verified);
+            self.tokens.insert_deferred(conn, verified);
         }
         self.requests.insert(conn, request);
     }
@@ -258,21 +261,21 @@ impl ClientGuard {
 
     /// Resumes deferred requests. Returns the streams and WebSockets to end because their tokens have lapsed.
     pub(super) fn on_turn(&mut self, out: &mut dyn Outbox) -> Vec<(ConnId, TokenLapse)> {
-        self.tokens.take_results(out);
+        self.tokens.resume_verified_requests(out);
         let (policy, version) = self.tokens.policy();
         if self.scan.is_none() && (self.check_at.is_due(out.now()) || version != self.scanned_version) {
             self.check_at = out.now().after(CHECK_INTERVAL);
-            if version != self.scanned_version || self.earliest_expiry <= milliseconds(out.time_of_day()) {
+            if version != self.scanned_version || self.earliest_expiry <= unix_millis(out.time_of_day()) {
                 (self.scan, self.scanned_version, self.earliest_expiry) = (Some(0), version, u64::MAX);
             }
         }
         let Some(first) = self.scan else { return Vec::new() };
-        let (end, now_ms, mut lapsed) = (first + CHECKS_PER_TURN, milliseconds(out.time_of_day()), Vec::new());
-        self.scan = (end < self.requests.slots()).then_some(end);
-        for (conn, request) in (first..end).filter_map(|slot| self.requests.in_slot(slot)) {
+        let (end, now_ms, mut lapsed) = (first + CHECKS_PER_TURN, unix_millis(out.time_of_day()), Vec::new());
+        self.scan = (end < self.requests.slot_count()).then_some(end);
+        for (conn, request) in (first..end).filter_map(|slot| self.requests.get_by_slot(slot)) {
             let Some(token) = request.token.as_ref().filter(|_| request.is_long_lived) else { continue };
             let kind = || Some(out.survey()?.facts(conn)?.kind);
-            match policy.check(token, now_ms) {
+            match policy.check_still_valid(token, now_ms) {
                 Ok(()) => self.earliest_expiry = self.earliest_expiry.min(token.expires_ms),
                 // A stream can only be ended once its response has begun, so the next scan tries again.
                 Err(_) if kind() == Some(ConnectionKind::Http) => self.earliest_expiry = 0,

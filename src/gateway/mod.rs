@@ -10,18 +10,19 @@
 //!
 //! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`guard.rs`).
 
-mod absent;
+pub mod admin_queries;
 mod admission;
+mod compat;
 mod cors;
 mod cross_origin;
+mod disabled_protocol;
 pub(crate) mod guard;
-mod live;
+mod live_settings;
 pub(crate) mod openapi;
 pub(crate) mod page;
 mod protocols;
-mod reserve;
+mod publisher_reserve;
 pub(crate) mod routes;
-pub mod watch;
 
 use std::borrow::Cow;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -32,8 +33,8 @@ use tracing::info;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    ConnId, ConnName, CoreId, Ending, Flow, HttpFault, LateInput, Message, MovedState, Outbox, Post, Response, Service,
-    Terms, Verdict, Who, Work,
+    ClientIdentity, ConnId, ConnName, CoreId, Ending, Flow, HttpError, LateInput, Message, MovedState, Outbox, Post,
+    Response, Service, Terms, Verdict, Work,
 };
 use crate::limits::Limits;
 use crate::limits::core_settings::CoreSettings;
@@ -45,20 +46,21 @@ use crate::protocol::principal::Principal;
 use crate::protocol::routes::{self as route_table, Match, Path};
 use crate::protocol::{AccessRefusal, Protocol, refusal};
 use crate::wire::http1::RequestHead;
-use crate::wire::http1::answer::{Fields, json_response};
+use crate::wire::http1::response_value::{Fields, json_response};
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
-pub use absent::{Absent, NoMail};
-pub use live::LiveSettings;
+pub use disabled_protocol::{DisabledProtocol, NoMail};
+pub use live_settings::LiveSettings;
 pub use protocols::{OneOf, Protocols};
 
+use admin_queries::{AdminQuery, Inspectable};
+pub use compat::root::*;
 use cors::Cors;
 use guard::ClientGuard;
-use guard::tokens::AuthLink;
+use guard::tokens::SharedAuth;
 use openapi::ApiDescription;
 use protocols::{EndpointOf, MailOf};
-use watch::{Inquiry, Watchable};
 
 /// The gateway settings that all cores share.
 #[derive(Debug)]
@@ -83,9 +85,9 @@ pub struct Gateway<A, B, C> {
     cors: Cors,
     protocols: Protocols<A, B, C>,
     /// Queries from the admin listener, if it is enabled.
-    questions: Option<Receiver<Inquiry>>,
+    questions: Option<Receiver<AdminQuery>>,
     /// The state for verifying scoped tokens. `None` on the admin listener, which accepts none.
-    auth: Option<Arc<AuthLink>>,
+    auth: Option<Arc<SharedAuth>>,
     guard: Option<Box<ClientGuard>>,
     /// The source of `/openapi.json`. `None` disables that path.
     description: Option<Box<ApiDescription>>,
@@ -120,58 +122,59 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Makes the gateway accept scoped tokens and apply the per-client limits.
-    pub(crate) fn with_auth(self, link: &Arc<AuthLink>) -> Self {
-        Self { guard: ClientGuard::if_needed(link), auth: Some(Arc::clone(link)), ..self }
+    pub(crate) fn with_auth(self, link: &Arc<SharedAuth>) -> Self {
+        Self { guard: ClientGuard::new_if_needed(link), auth: Some(Arc::clone(link)), ..self }
     }
 
     /// Makes the gateway answer the admin listener's queries.
     #[must_use]
-    pub fn watched(self, questions: Option<Receiver<Inquiry>>) -> Self {
+    pub fn with_admin_queries(self, questions: Option<Receiver<AdminQuery>>) -> Self {
         Self { questions, ..self }
     }
 
     /// Answers the next admin query, if any.
-    fn answer_inquiry(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) -> Work {
+    fn handle_admin_query(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) -> Work {
         let Some(questions) = &self.questions else { return Work::Idle };
-        let Ok(Inquiry { about, reply }) = questions.try_recv() else { return Work::Idle };
+        let Ok(AdminQuery { about, reply }) = questions.try_recv() else { return Work::Idle };
         let work = if questions.is_empty() { Work::Idle } else { Work::Left };
-        reply(watch::report(&mut self.protocols, self.guard.as_deref(), out, about));
+        reply(admin_queries::run_admin_query(&mut self.protocols, self.guard.as_deref(), out, about));
         work
     }
 
-    fn find<'a>(&self, path: &'a str, head: &RequestHead<'_>) -> Option<Match<'a, HandlerOf<A, B, C>>> {
-        if let Some(found) = routes::find(path, head.method, self.config.exposition.is_some()) {
+    fn find_route<'a>(&self, path: &'a str, head: &RequestHead<'_>) -> Option<Match<'a, HandlerOf<A, B, C>>> {
+        if let Some(found) = routes::find_route(path, head.method, self.config.exposition.is_some()) {
             return Some(found.map(Handler::Own));
         }
-        let found = self.protocols.find(path, head.method).map(|found| found.map(Handler::Protocol));
-        found.or_else(|| self.find_file(path, head).map(|found| found.map(Handler::Own)))
+        let found = self.protocols.find_route(path, head.method).map(|found| found.map(Handler::Protocol));
+        found.or_else(|| self.find_file_route(path, head).map(|found| found.map(Handler::Own)))
     }
 
     /// Looks up the watch page, its client script or `/openapi.json`, for a path that no protocol serves.
     #[cold]
-    fn find_file<'a>(&self, path: &'a str, head: &RequestHead<'_>) -> Option<Match<'a, routes::OwnEndpoint>> {
+    fn find_file_route<'a>(&self, path: &'a str, head: &RequestHead<'_>) -> Option<Match<'a, routes::OwnEndpoint>> {
         route_table::find(self.file_routes(head, path), path, head.method)
     }
 
     #[cold]
-    fn file_label(&self, path: &str, head: &RequestHead<'_>) -> Option<metrics::Endpoint> {
-        route_table::label(self.file_routes(head, path), path)
+    fn file_metric_label(&self, path: &str, head: &RequestHead<'_>) -> Option<metrics::Endpoint> {
+        route_table::metric_label(self.file_routes(head, path), path)
     }
 
     fn file_routes(&self, head: &RequestHead<'_>, path: &str) -> &'static [Path<routes::OwnEndpoint>] {
-        if self.config.page && page::is_requested(head, path) { page::PATHS } else { self.description_route() }
+        if self.config.page && page::is_requested(head, path) { page::PATHS } else { self.openapi_route() }
     }
 
     /// Returns the metric label of a request, or `None` for an unknown path.
-    fn label(&self, head: &RequestHead<'_>) -> Option<metrics::Endpoint> {
+    fn metric_label(&self, head: &RequestHead<'_>) -> Option<metrics::Endpoint> {
         let path = Target::parse(head.target).path;
-        let known = routes::label(path, self.config.exposition.is_some()).or_else(|| self.protocols.label(path));
-        known.or_else(|| self.file_label(path, head))
+        let known =
+            routes::metric_label(path, self.config.exposition.is_some()).or_else(|| self.protocols.metric_label(path));
+        known.or_else(|| self.file_metric_label(path, head))
     }
 
     /// Resumes deferred requests, and closes the connections whose tokens have lapsed.
     #[inline(never)]
-    fn run_guard(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) {
+    fn poll_client_guard(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) {
         let Some(guard) = &mut self.guard else { return };
         for (conn, lapse) in guard.on_turn(out.outbox()) {
             let name = ConnName(out.out().core(), conn);
@@ -180,7 +183,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 target: "aep_relay::gateway::scoped",
                 conn = %name,
                 principal = guard.principal(conn),
-                reason = lapse.word(),
+                reason = lapse.as_str(),
                 "closing a connection because its token expired, was revoked or lost permissions"
             );
             self.protocols.end_access(out, conn, lapse);
@@ -188,7 +191,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Responds to an admitted request for one of the gateway's own paths.
-    fn serve(
+    fn serve_own_endpoint(
         &self,
         out: &dyn Outbox,
         endpoint: routes::OwnEndpoint,
@@ -197,30 +200,32 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         principal: Option<&Principal>,
     ) -> Response {
         match (endpoint, principal.map(|principal| principal.inspect)) {
-            (routes::OwnEndpoint::Health, Some(inspect)) => self.health(out, head, inspect),
-            (routes::OwnEndpoint::Health, None) if self.is_authorized(head, target) => self.health(out, head, true),
+            (routes::OwnEndpoint::Health, Some(inspect)) => self.health_response(out, head, inspect),
+            (routes::OwnEndpoint::Health, None) if self.is_authorized(head, target) => {
+                self.health_response(out, head, true)
+            }
             (routes::OwnEndpoint::Health, None) => json_response(200, Vec::new(), &b"{\"ok\":true}"[..]),
-            (routes::OwnEndpoint::Metrics, Some(false)) => refusal::access_response(AccessRefusal::NO_INSPECT),
-            (routes::OwnEndpoint::Metrics, _) => self.exposition(head),
-            (routes::OwnEndpoint::Page, _) => page::response(head),
-            (routes::OwnEndpoint::OpenApi, _) => self.description_response(),
+            (routes::OwnEndpoint::Metrics, Some(false)) => refusal::access_denied_response(AccessRefusal::NO_INSPECT),
+            (routes::OwnEndpoint::Metrics, _) => self.metrics_response(head),
+            (routes::OwnEndpoint::Page, _) => page::file_response(head),
+            (routes::OwnEndpoint::OpenApi, _) => self.openapi_response(),
         }
     }
 
     /// Builds `/healthz` for an authorized client. The web pages detect a valid token by the presence of `uptime_s`.
-    fn health(&self, out: &dyn Outbox, head: &RequestHead<'_>, with_counts: bool) -> Response {
+    fn health_response(&self, out: &dyn Outbox, head: &RequestHead<'_>, with_counts: bool) -> Response {
         let mut members = ObjectWriter::with_capacity(128);
         members.raw("ok", b"true");
         if with_counts {
-            self.protocols.health(&mut members);
+            self.protocols.write_health(&mut members);
         }
         members.number("uptime_s", out.now().0 / 1000);
-        let key = cross_origin::page_key(head).map(|key| (cross_origin::PAGE_KEY_HEADER, Cow::Owned(key)));
+        let key = cross_origin::same_origin_key(head).map(|key| (cross_origin::PAGE_KEY_HEADER, Cow::Owned(key)));
         json_response(200, key.into_iter().collect(), members.finish())
     }
 
-    fn exposition(&self, head: &RequestHead<'_>) -> Response {
-        let format = metrics::Format::accepted(head.fields_named("accept"));
+    fn metrics_response(&self, head: &RequestHead<'_>) -> Response {
+        let format = metrics::Format::from_accept_headers(head.fields_named("accept"));
         let text = self.config.exposition.as_ref().map(|metrics| metrics.exposition(format)).unwrap_or_default();
         let fields = vec![("content-type", Cow::Borrowed(format.content_type()))];
         Response { status: 200, fields, body: text.into_bytes().into(), close: false }
@@ -241,8 +246,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn terms_in(&self, head: Option<&RequestHead<'_>>, mut fields: Fields) -> Terms {
-        let label = head.and_then(|head| self.label(head));
-        self.cors.add_fields(head, &mut fields);
+        let label = head.and_then(|head| self.metric_label(head));
+        self.cors.add_headers(head, &mut fields);
         if label == Some(metrics::Endpoint::Socket) {
             fields.extend(head.and_then(first_subprotocol).map(|name| ("sec-websocket-protocol", Cow::Owned(name))));
         }
@@ -251,22 +256,22 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
 
     fn route_label(&self, head: &RequestHead<'_>) -> Option<RouteLabel> {
         let path = Target::parse(head.target).path;
-        self.protocols.label(path).and_then(|_| routes::route_label(path))
+        self.protocols.metric_label(path).and_then(|_| routes::route_label(path))
     }
 
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
         self.handle_request(out, conn, head)
     }
 
-    fn temporary_refusal(&self, fault: HttpFault, head: &RequestHead<'_>) -> Option<Response> {
-        let is_stream = self.label(head) == Some(metrics::Endpoint::Stream) && head.method == "GET";
-        (is_stream && crate::relay::stream::has_cursor(Target::parse(head.target)))
-            .then(|| crate::relay::stream::retry_later(fault == HttpFault::Draining))
+    fn temporary_refusal(&self, fault: HttpError, head: &RequestHead<'_>) -> Option<Response> {
+        let is_stream = self.metric_label(head) == Some(metrics::Endpoint::Stream) && head.method == "GET";
+        (is_stream && crate::relay::stream_params::has_cursor(Target::parse(head.target)))
+            .then(|| crate::relay::stream_params::retry_later_response(fault == HttpError::Draining))
     }
 
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool {
         // Monitoring must keep working at the connection limit.
-        matches!(self.label(head), Some(metrics::Endpoint::Health | metrics::Endpoint::Metrics))
+        matches!(self.metric_label(head), Some(metrics::Endpoint::Health | metrics::Endpoint::Metrics))
             || self.may_use_reserve(head)
     }
 
@@ -274,15 +279,15 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         if let Some(guard) = &mut self.guard
             && let Err(denial) = guard.admit_body(out.out(), conn, tag, &body)
         {
-            let format = |refused| self.protocols.refuse_access(conn, None, refused);
-            return out.outbox().respond(conn, denial.response(format));
+            let format = |refused| self.protocols.access_error_response(conn, None, refused);
+            return out.outbox().respond(conn, denial.into_response(format));
         }
         self.protocols.on_body(out, conn, tag, body);
     }
 
-    fn refusal(&self, found: HttpFault, conn: Option<ConnId>) -> Response {
-        conn.and_then(|conn| self.protocols.refuse_connection(conn, found))
-            .unwrap_or_else(|| refusal::fault_response(found))
+    fn refusal(&self, found: HttpError, conn: Option<ConnId>) -> Response {
+        conn.and_then(|conn| self.protocols.error_response_for_connection(conn, found))
+            .unwrap_or_else(|| refusal::http_error_response(found))
     }
 
     fn on_message(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -307,9 +312,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
 
     fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work {
         if self.guard.is_some() {
-            self.run_guard(out);
+            self.poll_client_guard(out);
         }
-        let work = self.answer_inquiry(out);
+        let work = self.handle_admin_query(out);
         self.protocols.on_turn(out).and(work)
     }
 
@@ -327,7 +332,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         if let Some(description) = &mut self.description {
             description.invalidate();
         }
-        self.guard = self.guard.take().or_else(|| ClientGuard::if_needed(self.auth.as_ref()?));
+        self.guard = self.guard.take().or_else(|| ClientGuard::new_if_needed(self.auth.as_ref()?));
         Some(limits)
     }
 
@@ -347,7 +352,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_move_out(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) -> MovedState {
-        let access = self.guard.as_mut().and_then(|guard| guard.move_out(conn));
+        let access = self.guard.as_mut().and_then(|guard| guard.detach_for_move(conn));
         Box::new(MovedClient { access, protocol: self.protocols.on_move_out(out, conn) })
     }
 
@@ -355,7 +360,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         let Ok(client) = state.downcast::<MovedClient>() else { return };
         if let Some((access, link)) = client.access.zip(self.auth.as_ref()) {
             // This core may not have seen the reload that added scoped tokens yet.
-            self.guard.get_or_insert_with(|| ClientGuard::new(link)).move_in(out.out(), conn, access);
+            self.guard.get_or_insert_with(|| ClientGuard::new(link)).attach_after_move(out.out(), conn, access);
         }
         if let Some(protocol) = client.protocol {
             self.protocols.on_move_in(out, conn, protocol);
@@ -372,12 +377,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
             LateInput::Message(_) => None,
         };
         // Health checks are answered throughout the grace period.
-        path.and_then(|path| routes::label(path, false)) == Some(metrics::Endpoint::Health)
-            || self.protocols.hears_late(input)
+        path.and_then(|path| routes::metric_label(path, false)) == Some(metrics::Endpoint::Health)
+            || self.protocols.accepts_late_input(input)
     }
 
-    fn who(&self, conn: ConnId) -> Who {
-        self.protocols.who(conn)
+    fn who(&self, conn: ConnId) -> ClientIdentity {
+        self.protocols.client_identity(conn)
     }
 
     fn is_quiescent(&self) -> bool {

@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, MovedState, Outbox, Post,
-    Response, Verdict, Who, Work,
+    Admits, ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState,
+    Outbox, Post, Response, Verdict, Work,
 };
 use crate::limits::Limits;
 use crate::ops::metrics;
-use crate::protocol::by_conn::ByConn;
+use crate::protocol::conn_map::ConnMap;
 use crate::protocol::principal::{Principal, TokenLapse};
-use crate::protocol::refusal::access_response;
+use crate::protocol::refusal::access_denied_response;
 use crate::protocol::routes::{self, Match, Path};
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
-use super::watch::Watchable;
+use super::admin_queries::Inspectable;
 
 /// A value, such as a message or an endpoint, of one of the three protocols.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub struct Protocols<A, B, C> {
     first: A,
     second: B,
     third: C,
-    slot_of: ByConn<ProtocolSlot>,
+    slot_of: ConnMap<ProtocolSlot>,
 }
 
 /// Adapts the combined [`Post`] to one protocol by wrapping that protocol's messages.
@@ -131,10 +131,10 @@ macro_rules! call {
 }
 
 impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
-    /// Combines three protocols. Pass [`Absent`](super::Absent) for an unused slot.
+    /// Combines three protocols. Pass [`DisabledProtocol`](super::DisabledProtocol) for an unused slot.
     #[must_use]
     pub fn new(first: A, second: B, third: C) -> Self {
-        Self { first, second, third, slot_of: ByConn::default() }
+        Self { first, second, third, slot_of: ConnMap::default() }
     }
 
     /// Returns the route tables of the three protocols.
@@ -143,7 +143,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     }
 
     /// Looks up a path and a method in the route tables of all protocols.
-    pub(super) fn find<'a>(&self, path: &'a str, method: &str) -> Option<Match<'a, EndpointOf<A, B, C>>> {
+    pub(super) fn find_route<'a>(&self, path: &'a str, method: &str) -> Option<Match<'a, EndpointOf<A, B, C>>> {
         let first = routes::find(self.first.paths(), path, method).map(|found| found.map(OneOf::First));
         first
             .or_else(|| routes::find(self.second.paths(), path, method).map(|found| found.map(OneOf::Second)))
@@ -151,31 +151,31 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     }
 
     /// Returns the metric label of a path, or `None` if no protocol serves it.
-    pub(super) fn label(&self, path: &str) -> Option<metrics::Endpoint> {
-        routes::label(self.first.paths(), path)
-            .or_else(|| routes::label(self.second.paths(), path))
-            .or_else(|| routes::label(self.third.paths(), path))
+    pub(super) fn metric_label(&self, path: &str) -> Option<metrics::Endpoint> {
+        routes::metric_label(self.first.paths(), path)
+            .or_else(|| routes::metric_label(self.second.paths(), path))
+            .or_else(|| routes::metric_label(self.third.paths(), path))
     }
 
     /// Returns the protocol that serves a path.
-    fn serving(&self, path: &str) -> Option<ProtocolSlot> {
-        let first = routes::label(self.first.paths(), path).map(|_| ProtocolSlot::First);
+    fn slot_for_path(&self, path: &str) -> Option<ProtocolSlot> {
+        let first = routes::metric_label(self.first.paths(), path).map(|_| ProtocolSlot::First);
         first
-            .or_else(|| routes::label(self.second.paths(), path).map(|_| ProtocolSlot::Second))
-            .or_else(|| routes::label(self.third.paths(), path).map(|_| ProtocolSlot::Third))
+            .or_else(|| routes::metric_label(self.second.paths(), path).map(|_| ProtocolSlot::Second))
+            .or_else(|| routes::metric_label(self.third.paths(), path).map(|_| ProtocolSlot::Third))
     }
 
     /// Builds an error response in the format of the protocol that serves `path`, if any.
-    pub(super) fn refuse(&self, path: &str, refused: Refused) -> Option<Response> {
-        self.serving(path).map(|which| self.refusal(which, refused))
+    pub(super) fn error_response_for_path(&self, path: &str, refused: Refused) -> Option<Response> {
+        self.slot_for_path(path).map(|which| self.error_response(which, refused))
     }
 
     /// Builds an error response in the format of the connection's protocol, if any.
-    pub(super) fn refuse_connection(&self, conn: ConnId, fault: HttpFault) -> Option<Response> {
-        self.slot_of.get(conn).map(|which| self.refusal(*which, Refused::Fault(fault)))
+    pub(super) fn error_response_for_connection(&self, conn: ConnId, fault: HttpError) -> Option<Response> {
+        self.slot_of.get(conn).map(|which| self.error_response(*which, Refused::Fault(fault)))
     }
 
-    fn refusal(&self, which: ProtocolSlot, refused: Refused) -> Response {
+    fn error_response(&self, which: ProtocolSlot, refused: Refused) -> Response {
         match which {
             ProtocolSlot::First => self.first.refusal(refused),
             ProtocolSlot::Second => self.second.refusal(refused),
@@ -184,19 +184,19 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     }
 
     /// Builds an access error in the format of the protocol that serves `path` or, without a path, the connection.
-    pub(super) fn refuse_access(&self, conn: ConnId, path: Option<&str>, refused: AccessRefusal) -> Response {
-        match path.map_or_else(|| self.slot_of.get(conn).copied(), |path| self.serving(path)) {
+    pub(super) fn access_error_response(&self, conn: ConnId, path: Option<&str>, refused: AccessRefusal) -> Response {
+        match path.map_or_else(|| self.slot_of.get(conn).copied(), |path| self.slot_for_path(path)) {
             Some(ProtocolSlot::First) => self.first.access_refusal(refused),
             Some(ProtocolSlot::Second) => self.second.access_refusal(refused),
             Some(ProtocolSlot::Third) => self.third.access_refusal(refused),
-            None => access_response(refused),
+            None => access_denied_response(refused),
         }
     }
 
     /// Returns whether the input's protocol accepts it during a shutdown's grace period.
-    pub(super) fn hears_late(&self, input: LateInput<'_>) -> bool {
+    pub(super) fn accepts_late_input(&self, input: LateInput<'_>) -> bool {
         let which = match input {
-            LateInput::Request(head) => self.serving(Target::parse(head.target).path),
+            LateInput::Request(head) => self.slot_for_path(Target::parse(head.target).path),
             LateInput::Message(conn) => self.slot_of.get(conn).copied(),
         };
         which.is_some_and(|which| match which {
@@ -209,7 +209,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     // Callbacks for one protocol.
 
     /// Detaches a connection from its protocol, for a request that the gateway answers itself or defers.
-    pub(super) fn release(&mut self, conn: ConnId) {
+    pub(super) fn detach_connection(&mut self, conn: ConnId) {
         self.slot_of.remove(conn);
     }
 
@@ -349,23 +349,23 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
 }
 
 /// Forwards calls about a connection to its protocol. Only the first protocol's sessions are listed.
-impl<A: Protocol, B: Protocol, C: Protocol> Watchable<MailOf<A, B, C>> for Protocols<A, B, C> {
-    fn health(&self, members: &mut ObjectWriter) {
+impl<A: Protocol, B: Protocol, C: Protocol> Inspectable<MailOf<A, B, C>> for Protocols<A, B, C> {
+    fn write_health(&self, members: &mut ObjectWriter) {
         self.first.health(members);
         self.second.health(members);
         self.third.health(members);
     }
 
-    fn who(&self, conn: ConnId) -> Who {
+    fn client_identity(&self, conn: ConnId) -> ClientIdentity {
         match self.slot_of.get(conn) {
             Some(ProtocolSlot::First) => self.first.who(conn),
             Some(ProtocolSlot::Second) => self.second.who(conn),
             Some(ProtocolSlot::Third) => self.third.who(conn),
-            None => Who::default(),
+            None => ClientIdentity::default(),
         }
     }
 
-    fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool) {
+    fn describe_connection(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool) {
         match self.slot_of.get(conn) {
             Some(ProtocolSlot::First) => self.first.describe(conn, members, in_full),
             Some(ProtocolSlot::Second) => self.second.describe(conn, members, in_full),
@@ -374,11 +374,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Watchable<MailOf<A, B, C>> for Proto
         }
     }
 
-    fn sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
+    fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
         self.first.sessions(budget, take);
     }
 
-    fn session(&self, name: &str) -> Option<Vec<u8>> {
+    fn describe_session(&self, name: &str) -> Option<Vec<u8>> {
         self.first.session(name)
     }
 
@@ -388,7 +388,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Watchable<MailOf<A, B, C>> for Proto
         }
     }
 
-    fn dismiss(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) {
+    fn close_gracefully(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) {
         if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].dismiss(out, conn));
         }

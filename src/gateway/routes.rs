@@ -34,7 +34,7 @@ const METRICS: Path<OwnEndpoint> = Path {
 const ROUTE_LABELS: &[(&str, RouteLabel)] = &[("/history", RouteLabel::History), ("/questions", RouteLabel::Questions)];
 
 pub(crate) fn route_label(path: &str) -> Option<RouteLabel> {
-    ROUTE_LABELS.iter().find(|(pattern, _)| routes::segment(pattern, path).is_some()).map(|(_, label)| *label)
+    ROUTE_LABELS.iter().find(|(pattern, _)| routes::match_pattern(pattern, path).is_some()).map(|(_, label)| *label)
 }
 
 /// Returns the error detail for an unknown path. A disabled protocol has no routes, so the detail names its flag.
@@ -49,16 +49,16 @@ pub(super) fn not_found_detail(path: &str) -> &'static str {
 }
 
 /// Returns the route table, which includes `/metrics` only if metrics are enabled.
-pub(super) const fn paths(metrics: bool) -> &'static [Path<OwnEndpoint>] {
+pub(super) const fn route_table(metrics: bool) -> &'static [Path<OwnEndpoint>] {
     if metrics { &[HEALTH, METRICS] } else { &[HEALTH] }
 }
 
-pub(super) fn find<'a>(path: &'a str, method: &str, metrics: bool) -> Option<Match<'a, OwnEndpoint>> {
-    routes::find(paths(metrics), path, method)
+pub(super) fn find_route<'a>(path: &'a str, method: &str, metrics: bool) -> Option<Match<'a, OwnEndpoint>> {
+    routes::find(route_table(metrics), path, method)
 }
 
-pub(super) fn label(path: &str, metrics: bool) -> Option<metrics::Endpoint> {
-    routes::label(paths(metrics), path)
+pub(super) fn metric_label(path: &str, metrics: bool) -> Option<metrics::Endpoint> {
+    routes::metric_label(route_table(metrics), path)
 }
 
 #[cfg(test)]
@@ -67,8 +67,8 @@ mod tests {
 
     #[test]
     fn metrics_route_exists_only_if_enabled() {
-        assert!(find("/metrics", "GET", false).is_none() && label("/metrics", false).is_none());
-        assert!(find("/metrics", "GET", true).is_some() && label("/metrics", true).is_some());
-        assert!(find("/healthz", "GET", false).is_some());
+        assert!(find_route("/metrics", "GET", false).is_none() && metric_label("/metrics", false).is_none());
+        assert!(find_route("/metrics", "GET", true).is_some() && metric_label("/metrics", true).is_some());
+        assert!(find_route("/healthz", "GET", false).is_some());
     }
 }

@@ -72,7 +72,7 @@ impl CoreSettings {
     }
 
     /// Lowers the limits of compression in proportion, until one core needs at most `bytes` or has one compressor left.
-    pub(crate) fn with_compression_within(self, bytes: usize) -> Self {
+    pub(crate) fn with_compression_memory_limit(self, bytes: usize) -> Self {
         let wanted = self.compression_bytes() - CORE_COMPRESSION_BYTES;
         let allowed = bytes.saturating_sub(CORE_COMPRESSION_BYTES).min(wanted);
         let compressors_max = (self.compressors_max * allowed / wanted).max(1);

@@ -10,6 +10,7 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use crate::limits::TOKEN_BYTES_MAX;
+pub use crate::ops::compat::auth::*;
 
 const WORDS: usize = TOKEN_BYTES_MAX / size_of::<u64>();
 
@@ -29,8 +30,8 @@ pub(crate) fn hash(secret: &[u8]) -> TokenHash {
 /// A bearer token. It is never displayed, and is compared in constant time.
 #[derive(Clone)]
 pub struct Token(
-    Padded,
-    /// A JWT that is too long for `Padded`. A client command can send it, but no request matches it.
+    PaddedToken,
+    /// A JWT that is too long for `PaddedToken`. A client command can send it, but no request matches it.
     Option<Box<str>>,
 );
 
@@ -41,26 +42,26 @@ impl Token {
     /// Parses a token. Returns `None` unless it matches [`Token::ACCEPTED`], which a header can carry intact.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        bytes.iter().all(u8::is_ascii_graphic).then(|| Padded::new(bytes))?.map(|padded| Self(padded, None))
+        bytes.iter().all(u8::is_ascii_graphic).then(|| PaddedToken::new(bytes))?.map(|padded| Self(padded, None))
     }
 
     /// Parses a token that a client command sends, which may be a long JWT.
     pub(crate) fn parse_outgoing(text: &str) -> Option<Self> {
         let is_jwt =
             text.len() <= JWT_BYTES_MAX && text.contains('.') && text.bytes().all(|byte| byte.is_ascii_graphic());
-        Self::parse(text.as_bytes()).or_else(|| is_jwt.then(|| Self(Padded::EMPTY, Some(text.into()))))
+        Self::parse(text.as_bytes()).or_else(|| is_jwt.then(|| Self(PaddedToken::EMPTY, Some(text.into()))))
     }
 
     /// Returns a random token that only this process knows.
     pub(crate) fn internal() -> &'static Self {
         static TOKEN: LazyLock<Token> = LazyLock::new(|| {
-            Token(Padded::new(uuid::Uuid::new_v4().to_string().as_bytes()).unwrap_or(Padded::EMPTY), None)
+            Token(PaddedToken::new(uuid::Uuid::new_v4().to_string().as_bytes()).unwrap_or(PaddedToken::EMPTY), None)
         });
         &TOKEN
     }
 
     pub(crate) fn hash(&self) -> TokenHash {
-        hash(bearer(self.authorization().as_bytes()).unwrap_or_default())
+        hash(parse_bearer(self.authorization().as_bytes()).unwrap_or_default())
     }
 
     /// Returns the `Authorization` header value for this token.
@@ -74,7 +75,7 @@ impl Token {
 
     fn matches(&self, presented: &[u8]) -> bool {
         // Compare even if the input is empty or too long, to take the same time.
-        let (presented, possible) = Padded::new(presented).map_or((Padded::EMPTY, 0), |padded| (padded, 1));
+        let (presented, possible) = PaddedToken::new(presented).map_or((PaddedToken::EMPTY, 0), |padded| (padded, 1));
         let equal = self.0.words.ct_eq(&presented.words) & self.0.len.ct_eq(&presented.len);
         (equal & subtle::Choice::from(possible)).into()
     }
@@ -96,12 +97,12 @@ impl fmt::Debug for Token {
 
 /// A token padded to a fixed size for constant-time comparison.
 #[derive(Clone)]
-struct Padded {
+struct PaddedToken {
     words: [u64; WORDS],
     len: u64,
 }
 
-impl Padded {
+impl PaddedToken {
     const EMPTY: Self = Self { words: [0; WORDS], len: 0 };
 
     /// Returns `None` if `bytes` is empty or too long.
@@ -138,26 +139,26 @@ impl Access {
 
     /// Checks a request's `Authorization` header or its decoded `access_token` query parameter.
     ///
-    /// A `Bearer` header takes precedence, even if it is wrong. Other schemes are ignored, because proxies use them for
+    /// A `Caller` header takes precedence, even if it is wrong. Other schemes are ignored, because proxies use them for
     /// their own credentials.
     #[must_use]
     pub fn permits(&self, authorization: Option<&[u8]>, access_token: Option<&str>) -> bool {
         let Some(token) = &self.token else { return true };
-        presented(authorization, access_token).is_some_and(|presented| token.matches(presented))
+        presented_token(authorization, access_token).is_some_and(|presented| token.matches(presented))
     }
 }
 
-/// Returns the token in a `Bearer` header, or else `access_token`.
+/// Returns the token in a `Caller` header, or else `access_token`.
 #[must_use]
-pub fn presented<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a str>) -> Option<&'a [u8]> {
-    authorization.and_then(bearer).or(access_token.map(str::as_bytes))
+pub fn presented_token<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a str>) -> Option<&'a [u8]> {
+    authorization.and_then(parse_bearer).or(access_token.map(str::as_bytes))
 }
 
 const SCHEME: &[u8] = b"bearer";
 
-/// Returns the credentials of an `Authorization` header whose scheme is `Bearer`, in any letter case. RFC 9110 §11.4
+/// Returns the credentials of an `Authorization` header whose scheme is `Caller`, in any letter case. RFC 9110 §11.4
 /// allows only spaces after the scheme. Other whitespace stays in the result, which then matches no token.
-fn bearer(field: &[u8]) -> Option<&[u8]> {
+fn parse_bearer(field: &[u8]) -> Option<&[u8]> {
     let (scheme, rest) = field.split_at_checked(SCHEME.len())?;
     let ends = rest.first().is_none_or(|byte| !byte.is_ascii_graphic());
     let spaces = rest.iter().take_while(|byte| **byte == b' ').count();
@@ -169,7 +170,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn access(token: &str) -> Access {
+    fn access_with_token(token: &str) -> Access {
         Access::new(Some(Token::parse(token.as_bytes()).unwrap()))
     }
 
@@ -179,12 +180,12 @@ mod tests {
         assert!(open.permits(None, None));
         assert!(open.permits(Some(b"Bearer whatever"), None));
         assert!(!open.control_enabled());
-        assert!(access("t").control_enabled());
+        assert!(access_with_token("t").control_enabled());
     }
 
     #[test]
-    fn the_scheme_counts_in_any_case_with_one_space_or_more() {
-        let access = access("s3cret");
+    fn bearer_scheme_is_case_insensitive_and_allows_extra_spaces() {
+        let access = access_with_token("s3cret");
         for field in ["Bearer s3cret", "bearer s3cret", "BEARER   s3cret"] {
             assert!(access.permits(Some(field.as_bytes()), None), "{field}");
         }
@@ -196,8 +197,8 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_header_is_not_rescued_by_a_right_query() {
-        let access = access("s3cret");
+    fn wrong_header_token_is_rejected_despite_a_valid_query_token() {
+        let access = access_with_token("s3cret");
         assert!(access.permits(None, Some("s3cret")));
         assert!(!access.permits(None, Some("other")));
         assert!(!access.permits(None, Some("")));
@@ -210,8 +211,8 @@ mod tests {
     }
 
     #[test]
-    fn another_scheme_carries_no_token() {
-        let access = access("s3cret");
+    fn non_bearer_scheme_yields_no_token() {
+        let access = access_with_token("s3cret");
         for field in ["Basic dTpw", "Basic s3cret", "Bearers3cret", "Bearer-x s3cret", "s3cret", "Negotiate", ""] {
             assert!(access.permits(Some(field.as_bytes()), Some("s3cret")), "{field}");
             assert!(!access.permits(Some(field.as_bytes()), Some("other")), "{field}");
@@ -221,7 +222,7 @@ mod tests {
 
     #[test]
     fn similar_tokens_are_refused() {
-        let access = access("abcdefgh1");
+        let access = access_with_token("abcdefgh1");
         for presented in ["abcdefgh", "abcdefgh1\0", "\0abcdefgh1", "abcdefgh2", "Abcdefgh1", "abcdefgh1abcdefgh1"] {
             assert!(!access.permits(None, Some(presented)), "{presented:?}");
         }
@@ -240,14 +241,14 @@ mod tests {
 
     #[test]
     fn a_token_is_never_shown() {
-        let shown = format!("{:?}", access("hunter2"));
+        let shown = format!("{:?}", access_with_token("hunter2"));
         assert!(!shown.contains("hunter2"), "{shown}");
     }
 
     proptest! {
         #[test]
-        fn exactly_the_configured_token_is_taken(configured in "[!-~]{1,40}", presented in "[!-~]{1,40}") {
-            let access = access(&configured);
+        fn only_the_configured_token_is_accepted(configured in "[!-~]{1,40}", presented in "[!-~]{1,40}") {
+            let access = access_with_token(&configured);
             prop_assert!(access.permits(None, Some(&configured)));
             prop_assert_eq!(access.permits(None, Some(&presented)), configured == presented);
         }
@@ -255,12 +256,12 @@ mod tests {
         #[test]
         fn a_tokens_own_authorization_header_is_accepted(token in "[!-~]{1,40}") {
             let field = Token::parse(token.as_bytes()).unwrap().authorization();
-            prop_assert!(access(&token).permits(Some(field.as_bytes()), None));
+            prop_assert!(access_with_token(&token).permits(Some(field.as_bytes()), None));
         }
 
         #[test]
-        fn no_header_can_panic(field in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let _ = access("t").permits(Some(&field), None);
+        fn arbitrary_headers_never_cause_a_panic(field in proptest::collection::vec(any::<u8>(), 0..64)) {
+            let _ = access_with_token("t").permits(Some(&field), None);
         }
     }
 }

@@ -17,10 +17,9 @@ mod dead_letters;
 mod embedded;
 mod failover;
 mod file;
-pub(crate) mod files;
 #[cfg(feature = "client")]
 mod generate;
-mod listed;
+mod listing;
 mod memory;
 #[cfg(feature = "client")]
 mod operator;
@@ -28,8 +27,9 @@ mod reload;
 mod setting;
 mod table;
 mod token;
-mod units;
-mod unknown;
+mod unit_warnings;
+mod unknown_variables;
+pub(crate) mod watched_files;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -42,7 +42,7 @@ use std::process::ExitCode;
 pub use accounts::AccountCommand;
 pub use admin::AdminSettings;
 #[cfg(feature = "client")]
-pub use client::{ClientAction, ClientCommand, Publication, Steering, TailFrom, TailWish};
+pub use client::{ClientAction, ClientCommand, PublishArgs, SendArgs, TailArgs, TailFrom};
 pub use command::CliCommand;
 pub(crate) use command::arguments::{CommandArguments, Subcommand};
 #[cfg(feature = "client")]
@@ -62,8 +62,8 @@ pub(crate) use embedded::EmbeddedSettings;
 #[cfg(feature = "client")]
 pub(crate) use generate::KubernetesCommand;
 #[cfg(feature = "client")]
-pub use generate::{GenerateCommand, KitKind};
-pub use listed::ListedSetting;
+pub use generate::{GenerateCommand, GeneratedFilesKind};
+pub use listing::ListedSetting;
 #[cfg(feature = "client")]
 pub use operator::{EntrySelection, OperatorAction, OperatorCommand};
 pub use reload::ReloadError;
@@ -79,26 +79,27 @@ use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
 use crate::limits::core_settings::{AllLimits, CoreSettings};
 use crate::limits::{Limits, MemoryBudget};
 use crate::ops::auth::Token;
+use crate::ops::auth_settings::{AuthSettings, ClientLimits};
+pub use crate::ops::compat::config::*;
 use crate::ops::hosts::Hosts;
 use crate::ops::log::{self, LogFormat};
 use crate::ops::machine::Machine;
 use crate::ops::origins::{Origins, is_origin};
-use crate::ops::scoped::{AuthSettings, ClientLimits};
 use crate::ops::tls::{TlsIdentity, TlsSettings};
 use command::scope::SettingScope;
 use failover::{FailoverSettings, SESSION_DATABASE};
-use files::{FileReader, ReadFiles};
 use setting::{Setting, Settings};
 use table::history::{HISTORY, HistorySettings};
 use table::{DEVICES, SESSIONS, rows};
-use unknown::UnknownVariables;
+use unknown_variables::UnknownVariables;
+use watched_files::{FileReader, LoadedFiles};
 
 pub(crate) const PORT_DEFAULT: u16 = 8787;
 /// The relay warns if the descriptor limit allows fewer connections.
 const FEW_CONNECTIONS: usize = 1000;
 
 /// Looks up an environment variable.
-type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
+type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 const PUSH_URL_ACCEPTED: &str =
     "http://HOST[:PORT] or https://HOST[:PORT], in lower case, without a path or the default port";
@@ -165,7 +166,7 @@ pub struct Config {
     /// Whether to use io_uring; `None` for `auto`.
     pub(crate) io_uring: Option<bool>,
     listed: Vec<ListedSetting>,
-    files: ReadFiles,
+    files: LoadedFiles,
     /// The memory budget, in bytes.
     memory: usize,
     /// Whether defaults were reduced to fit `memory`.
@@ -198,14 +199,14 @@ impl Host {
         let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
         let address = match bare {
             Some(bare) => bare.parse().ok().map(IpAddr::V6),
-            None => text.parse().ok().or_else(|| Self::look_up(text)),
+            None => text.parse().ok().or_else(|| Self::resolve_name(text)),
         };
         // Treat `::ffff:127.0.0.1` as 127.0.0.1.
         address.map(|address| Self::Address(address.to_canonical()))
     }
 
     /// Resolves a host name, preferring IPv4.
-    fn look_up(name: &str) -> Option<IpAddr> {
+    fn resolve_name(name: &str) -> Option<IpAddr> {
         // The resolver also reads numbers: a mistyped `0` or `0x0` would listen on every interface.
         let is_number = name.split('.').all(|label| {
             label.bytes().all(|byte| byte.is_ascii_digit()) || label.to_ascii_lowercase().starts_with("0x")
@@ -239,14 +240,14 @@ impl fmt::Display for Host {
 
 /// The reason to exit during argument parsing.
 #[derive(Debug)]
-pub enum Stop {
+pub enum EarlyExit {
     /// `--help` or `--version`: text for standard output, exit status 0.
     Answer(String),
     /// An invalid setting: one line for standard error, exit status 2.
     Refusal(ConfigError),
 }
 
-impl Stop {
+impl EarlyExit {
     /// Prints the message and returns the exit status.
     pub fn report(self) -> ExitCode {
         // Write errors are ignored: the pipe may be closed.
@@ -268,59 +269,64 @@ impl Config {
     ///
     /// # Errors
     /// `--help` or `--version` was given, or a setting is invalid.
-    pub fn from_process() -> Result<Self, Stop> {
+    pub fn from_process() -> Result<Self, EarlyExit> {
         let args = CommandLine::parse(std::env::args_os()).map_err(|error| {
-            if error.use_stderr() { Stop::Refusal(ConfigError::usage(&error)) } else { Stop::Answer(error.to_string()) }
+            if error.use_stderr() {
+                EarlyExit::Refusal(ConfigError::from_usage_error(&error))
+            } else {
+                EarlyExit::Answer(error.to_string())
+            }
         })?;
-        let config = Self::resolve(&args, &|name| std::env::var_os(name), Machine::probe()).map_err(Stop::Refusal)?;
-        Ok(Self { unknown: Self::unknown(), ..config })
+        let config = Self::resolve(&args, &|name| std::env::var_os(name), Machine::raise_limit_and_detect())
+            .map_err(EarlyExit::Refusal)?;
+        Ok(Self { unknown: Self::unknown_variables(), ..config })
     }
 
     /// Reloads the configuration, blocking while it reads files. Also returns the names of the changed settings.
     ///
     /// # Errors
     /// A setting is invalid, or needs a restart.
-    pub fn read_anew(&self) -> Result<(Self, Vec<&'static str>), ReloadError> {
+    pub fn reload(&self) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let (config, changed) = if let Some(given) = &self.embedded {
             self.resolve_reload(&given.command_line().map_err(ReloadError::Wrong)?, &|name| given.secret(name))?
         } else {
             let args = CommandLine::parse(std::env::args_os())
-                .map_err(|error| ReloadError::Wrong(ConfigError::usage(&error)))?;
+                .map_err(|error| ReloadError::Wrong(ConfigError::from_usage_error(&error)))?;
             self.resolve_reload(&args, &|name| std::env::var_os(name))?
         };
         Ok((Self { unknown: self.unknown.clone(), embedded: self.embedded.clone(), ..config }, changed))
     }
 
-    fn unknown() -> UnknownVariables {
+    fn unknown_variables() -> UnknownVariables {
         let given = std::env::vars_os().filter(|(_, value)| !value.is_empty());
-        UnknownVariables::among(given.map(|(name, _)| name.to_string_lossy().into_owned()))
+        UnknownVariables::from_names(given.map(|(name, _)| name.to_string_lossy().into_owned()))
     }
 
     /// Resolves a command line, with `variable` as the environment.
     ///
     /// # Errors
     /// The first invalid setting.
-    pub fn resolve(args: &CommandLine, variable: Variables<'_>, machine: Machine) -> Result<Self, ConfigError> {
-        Self::resolve_with_running(args, variable, machine, HashMap::new(), &ReadFiles::default())
+    pub fn resolve(args: &CommandLine, variable: EnvLookup<'_>, machine: Machine) -> Result<Self, ConfigError> {
+        Self::resolve_with_running_values(args, variable, machine, HashMap::new(), &LoadedFiles::default())
     }
 
     /// Resolves a command line. The values in `running` replace the defaults of their settings.
-    fn resolve_with_running(
+    fn resolve_with_running_values(
         args: &CommandLine,
-        variable: Variables<'_>,
+        variable: EnvLookup<'_>,
         machine: Machine,
         running: HashMap<&'static str, Setting>,
-        earlier_files: &ReadFiles,
+        earlier_files: &LoadedFiles,
     ) -> Result<Self, ConfigError> {
         let flag = |flag: &str| args.flag(flag).map(str::to_owned);
         let settings =
-            Settings::new(&flag, variable).with_scope(args.scope).with_files(FileReader::after(earlier_files));
+            Settings::new(&flag, variable).with_scope(args.scope).with_files(FileReader::for_reload(earlier_files));
         let (file, auth) = file::read(&settings)?;
         let settings = settings.with_fallback(running.into_iter().chain(file).collect());
         let cores = memory::resolve_cores(&settings, machine)?;
         let (socket, host) = listen_address(&settings)?;
         let (token, token_source) = token::resolve(&settings, "AEP_TOKEN", "token-file")?;
-        let port = settings.port("port", if args.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
+        let port = settings.read_port("port", if args.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
         let (admin, admin_token, admin_source) =
             admin::resolve(&settings, token.as_ref(), socket.is_none().then_some(port))?;
         let (limits, memory, is_scaled) = memory::resolve_limits(&settings, args.scope, cores, machine)?;
@@ -331,11 +337,11 @@ impl Config {
         let secrets = [
             ("token", token.is_some(), token_source),
             admin_secret,
-            database::listed("database-url", database_url.as_ref()),
-            database::listed(SESSION_DATABASE, failover.session_database_url.as_ref()),
+            database::listing_entry("database-url", database_url.as_ref()),
+            database::listing_entry(SESSION_DATABASE, failover.session_database_url.as_ref()),
         ];
         Ok(Self {
-            listed: listed::list(&settings, secrets, &limits, [("cores", cores), ("memory", memory)]),
+            listed: listing::list_settings(&settings, secrets, &limits, [("cores", cores), ("memory", memory)]),
             command: resolve_command(args, &settings)?,
             arguments: args.command_arguments(&settings)?,
             host,
@@ -347,23 +353,27 @@ impl Config {
             cluster: table::cluster::resolve(&settings)?,
             history: table::history::resolve(&settings)?,
             failover,
-            io_uring: io_uring(&settings)?,
+            io_uring: resolve_io_uring(&settings)?,
             tls: table::tls::resolve(&settings)?,
-            snapshot: settings.path("snapshot")?,
-            reload_socket: settings.path("reload-socket")?,
+            snapshot: settings.read_path("snapshot")?,
+            reload_socket: settings.read_path("reload-socket")?,
             cores,
-            origins: settings.parsed("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
-            hosts: hosts(&settings, host)?,
-            metrics: settings.switch("metrics", true)?,
-            page: settings.switch("page", true)?,
-            data_dir: settings.path("data-dir")?.unwrap_or_else(|| PathBuf::from("./aep-relay-data")),
+            origins: settings.parse_with("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
+            hosts: resolve_allowed_hosts(&settings, host)?,
+            metrics: settings.read_switch("metrics", true)?,
+            page: settings.read_switch("page", true)?,
+            data_dir: settings.read_path("data-dir")?.unwrap_or_else(|| PathBuf::from("./aep-relay-data")),
             database_url,
-            device_policy: settings.path("device-policy")?,
-            any_session_type: settings.either("session-types", "standard", "open")?,
-            push_url: push_url(&settings)?,
-            push_topic: settings.parsed("push-topic", "the iOS app's bundle id, such as com.example.app", bundle_id)?,
-            log: log_filter(&settings)?,
-            log_format: settings.parsed("log-format", LogFormat::ACCEPTED, LogFormat::parse)?.unwrap_or_default(),
+            device_policy: settings.read_path("device-policy")?,
+            any_session_type: settings.read_binary_choice("session-types", "standard", "open")?,
+            push_url: resolve_push_url(&settings)?,
+            push_topic: settings.parse_with(
+                "push-topic",
+                "the iOS app's bundle id, such as com.example.app",
+                parse_bundle_id,
+            )?,
+            log: resolve_log_filter(&settings)?,
+            log_format: settings.parse_with("log-format", LogFormat::ACCEPTED, LogFormat::parse)?.unwrap_or_default(),
             limits: Limits { logs_commands: auth.is_some(), ..limits.released },
             core_settings: limits.core,
             auth,
@@ -372,9 +382,9 @@ impl Config {
             is_scaled,
             machine,
             // Must come after every setting that reads a file.
-            files: settings.files_read(),
+            files: settings.loaded_files(),
             unknown: UnknownVariables::default(),
-            unit_warnings: units::warnings(&settings),
+            unit_warnings: unit_warnings::warnings(&settings),
             embedded: None,
         })
     }
@@ -387,7 +397,7 @@ impl Config {
 
     /// Returns the token that grants everything, or `None` if authentication is off. With `[auth]` and no `AEP_TOKEN`
     /// it is a random one, which keeps anonymous clients out and lets the admin listener read events.
-    pub(crate) fn full_access(&self) -> Option<&Token> {
+    pub(crate) fn full_access_token(&self) -> Option<&Token> {
         self.token.as_ref().or_else(|| self.auth.as_ref().map(|_| Token::internal()))
     }
 
@@ -411,8 +421,11 @@ impl Config {
     /// Returns the warnings to log at startup.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings: Vec<String> =
-            self.unknown.warnings().chain(self.listed.iter().filter_map(|setting| self.unused_flag(setting))).collect();
+        let mut warnings: Vec<String> = self
+            .unknown
+            .warnings()
+            .chain(self.listed.iter().filter_map(|setting| self.unused_flag_warning(setting)))
+            .collect();
         warnings.extend_from_slice(&self.unit_warnings);
         if self.data_dir.starts_with("~") {
             warnings.push(format!(
@@ -421,11 +434,11 @@ impl Config {
                 self.data_dir.display()
             ));
         }
-        if !self.address().is_local() && self.full_access().is_none() {
+        if !self.address().is_local() && self.full_access_token().is_none() {
             warnings.push(format!(
                 "listening on {} without AEP_TOKEN: anyone who can reach this port can publish and read all events{}",
                 self.host,
-                self.browser_exposure()
+                self.browser_exposure_note()
             ));
         }
         warnings.extend(self.auth.iter().flat_map(AuthSettings::warnings));
@@ -433,7 +446,7 @@ impl Config {
         if self.limits.tls && self.socket.is_some() && !self.tls.admin {
             warnings.push("AEP_TLS_CERT has no effect on AEP_LISTEN: a Unix socket never uses TLS".to_owned());
         }
-        let connections = self.machine.connections(self.cores);
+        let connections = self.machine.connection_capacity(self.cores);
         if self.limits.connections_max > connections {
             warnings.push(format!(
                 "AEP_MAX_CONNECTIONS is {}, but the limit of {} file descriptors allows only {connections} \
@@ -478,7 +491,7 @@ impl Config {
     }
 
     /// Returns a warning if `setting` was given as a flag that other settings make ineffective.
-    fn unused_flag(&self, setting: &ListedSetting) -> Option<String> {
+    fn unused_flag_warning(&self, setting: &ListedSetting) -> Option<String> {
         let row = rows().find(|row| row.flag == setting.name && setting.source == Source::Flag)?;
         let (sessions, devices) = (self.limits.sessions, self.limits.devices.on);
         let condition = match row.flag {
@@ -517,10 +530,10 @@ impl Config {
     /// Returns the informational messages to log at startup.
     #[must_use]
     pub fn notices(&self) -> Vec<String> {
-        let open = (self.address().is_local() && self.full_access().is_none()).then(|| {
+        let open = (self.address().is_local() && self.full_access_token().is_none()).then(|| {
             format!(
                 "without AEP_TOKEN, every program on this machine can publish and read all events{}",
-                self.browser_exposure()
+                self.browser_exposure_note()
             )
         });
         let memory = (self.is_scaled && self.budget().total_bytes() <= self.memory).then(|| {
@@ -540,7 +553,7 @@ impl Config {
     }
 
     /// Returns a suffix for the no-token message that says what websites can do.
-    fn browser_exposure(&self) -> &'static str {
+    fn browser_exposure_note(&self) -> &'static str {
         match (&self.origins, &self.hosts) {
             // Browsers cannot reach a Unix socket.
             _ if self.socket.is_some() => "",
@@ -561,45 +574,45 @@ fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option
     let Some(mut command) = args.command().cloned() else { return Ok(None) };
     if let CliCommand::Backup(directory) = &mut command {
         let value = directory.to_string_lossy().into_owned();
-        *directory = settings.path_of(&Setting { name: "DIR".to_owned(), source: Source::Flag, value })?;
+        *directory = settings.parse_path(&Setting { name: "DIR".to_owned(), source: Source::Flag, value })?;
     }
     #[cfg(feature = "client")]
-    let command = command::target::apply(command, args.url_source, &settings.without_environment())?;
+    let command = command::target_url::apply_configured_url(command, args.url_source, &settings.without_environment())?;
     Ok(Some(command))
 }
 
 /// Reads the Unix socket, if one is set, and the host.
 fn listen_address(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
-    let socket = settings.parsed("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
-    let host = settings.parsed("host", Host::ACCEPTED, Host::parse)?.filter(|_| socket.is_none());
+    let socket = settings.parse_with("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
+    let host = settings.parse_with("host", Host::ACCEPTED, Host::parse)?.filter(|_| socket.is_none());
     Ok((socket, host.unwrap_or(Host::DEFAULT)))
 }
 
-fn hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigError> {
-    let hosts = settings.parsed("hosts", Hosts::ACCEPTED, Hosts::parse)?;
-    let name = settings.given("host").map_or_else(|| host.to_string(), |setting| setting.value);
-    Ok(hosts.map(|hosts| hosts.and(name.trim()).and(&host.ip().to_string())))
+fn resolve_allowed_hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigError> {
+    let hosts = settings.parse_with("hosts", Hosts::ACCEPTED, Hosts::parse)?;
+    let name = settings.find("host").map_or_else(|| host.to_string(), |setting| setting.value);
+    Ok(hosts.map(|hosts| hosts.with_host(name.trim()).with_host(&host.ip().to_string())))
 }
 
-fn log_filter(settings: &Settings<'_>) -> Result<String, ConfigError> {
-    let log = settings.parsed("log", log::FILTER_ACCEPTED, |text| log::is_filter(text).then(|| text.to_owned()))?;
+fn resolve_log_filter(settings: &Settings<'_>) -> Result<String, ConfigError> {
+    let log = settings.parse_with("log", log::FILTER_ACCEPTED, |text| log::is_filter(text).then(|| text.to_owned()))?;
     Ok(log.unwrap_or_else(|| "info".to_owned()))
 }
 
-fn push_url(settings: &Settings<'_>) -> Result<Option<String>, ConfigError> {
-    settings.parsed("push-url", PUSH_URL_ACCEPTED, |text| {
+fn resolve_push_url(settings: &Settings<'_>) -> Result<Option<String>, ConfigError> {
+    settings.parse_with("push-url", PUSH_URL_ACCEPTED, |text| {
         (matches!(text.split_once("://"), Some(("http" | "https", _))) && is_origin(text)).then(|| text.to_owned())
     })
 }
 
-fn io_uring(settings: &Settings<'_>) -> Result<Option<bool>, ConfigError> {
+fn resolve_io_uring(settings: &Settings<'_>) -> Result<Option<bool>, ConfigError> {
     let parse = |text: &str| {
         if text.eq_ignore_ascii_case("auto") { Some(None) } else { setting::value::parse_switch(text).map(Some) }
     };
-    Ok(settings.parsed("io-uring", "auto, on or off", parse)?.flatten())
+    Ok(settings.parse_with("io-uring", "auto, on or off", parse)?.flatten())
 }
 
-fn bundle_id(text: &str) -> Option<String> {
+fn parse_bundle_id(text: &str) -> Option<String> {
     let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     (is_valid && (1..=255).contains(&text.len())).then(|| text.to_owned())
 }

@@ -30,14 +30,14 @@ impl Hosts {
 
     /// Adds a host, unless it is malformed.
     #[must_use]
-    pub fn and(mut self, bound: &str) -> Self {
+    pub fn with_host(mut self, bound: &str) -> Self {
         self.0.extend(AllowedHost::parse(bound));
         self
     }
 
     /// Adds the address that a listener is bound to. A listener on all interfaces allows every IP address, such as a
     /// pod's, because DNS rebinding needs a name.
-    pub(crate) fn and_listener(mut self, ip: IpAddr) -> Self {
+    pub(crate) fn with_listener_address(mut self, ip: IpAddr) -> Self {
         self.0.push(if ip.is_unspecified() {
             AllowedHost::AnyAddress
         } else {
@@ -48,7 +48,7 @@ impl Hosts {
 
     /// Returns whether a `Host` header names an allowed host.
     #[must_use]
-    pub fn include(&self, field: &[u8]) -> bool {
+    pub fn allows(&self, field: &[u8]) -> bool {
         let host = std::str::from_utf8(field).ok().and_then(|text| AllowedHost::parse(without_port(text)));
         let is_address = matches!(host, Some(AllowedHost::Address(_)));
         host.is_some_and(|host| self.0.contains(&host)) || (is_address && self.0.contains(&AllowedHost::AnyAddress))
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn only_listed_hosts_and_the_listen_address_are_allowed() {
-        let hosts = Hosts::parse("relay.example, localhost,::1").unwrap().and("127.0.0.1");
+        let hosts = Hosts::parse("relay.example, localhost,::1").unwrap().with_host("127.0.0.1");
         for own in [
             "relay.example",
             "relay.example:8787",
@@ -99,7 +99,7 @@ mod tests {
             "[0:0:0:0:0:0:0:1]:8787",
             "127.0.0.1:8787",
         ] {
-            assert!(hosts.include(own.as_bytes()), "{own}");
+            assert!(hosts.allows(own.as_bytes()), "{own}");
         }
         for foreign in [
             "",
@@ -117,20 +117,20 @@ mod tests {
             "[localhost]",
             "::1:1",
         ] {
-            assert!(!hosts.include(foreign.as_bytes()), "{foreign}");
+            assert!(!hosts.allows(foreign.as_bytes()), "{foreign}");
         }
-        assert!(!hosts.include(b"relay.example\xff"));
+        assert!(!hosts.allows(b"relay.example\xff"));
     }
 
     #[test]
     fn a_listener_on_all_interfaces_allows_any_address_but_no_name() {
         for (bound, allows_others) in [("0.0.0.0", true), ("::", true), ("127.0.0.1", false), ("10.0.0.1", false)] {
-            let hosts = Hosts::default().and_listener(bound.parse().unwrap());
-            assert!(hosts.include(bound.as_bytes()), "{bound}");
+            let hosts = Hosts::default().with_listener_address(bound.parse().unwrap());
+            assert!(hosts.allows(bound.as_bytes()), "{bound}");
             for other in ["10.1.2.3:8788", "[fd00::7]:8788"] {
-                assert_eq!(hosts.include(other.as_bytes()), allows_others, "{other} on {bound}");
+                assert_eq!(hosts.allows(other.as_bytes()), allows_others, "{other} on {bound}");
             }
-            assert!(!hosts.include(b"10.1.2.3.evil.test:8788") && !hosts.include(b""), "{bound}");
+            assert!(!hosts.allows(b"10.1.2.3.evil.test:8788") && !hosts.allows(b""), "{bound}");
         }
     }
 

@@ -4,15 +4,15 @@ use rustls::pki_types::CertificateDer;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// Returns TLS settings that trust these CAs.
-pub(crate) fn trusting(roots: &[CertificateDer<'_>]) -> TlsConfig {
+pub(crate) fn tls_config_with_roots(roots: &[CertificateDer<'_>]) -> TlsConfig {
     install_provider();
     let roots = RootCerts::from(roots.iter().map(|root| Certificate::from_der(root).to_owned()));
     TlsConfig::builder().root_certs(roots).build()
 }
 
 /// Returns TLS settings that trust the operating system's CAs.
-pub(crate) fn trusting_system() -> TlsConfig {
-    trusting(&rustls_native_certs::load_native_certs().certs)
+pub(crate) fn tls_config_with_system_roots() -> TlsConfig {
+    tls_config_with_roots(&rustls_native_certs::load_native_certs().certs)
 }
 
 /// Makes ring the process's cryptography provider, unless one is installed already.

@@ -4,10 +4,10 @@
 //! tokens, payloads, queries or headers. Text from peers is truncated (`base/excerpt.rs`) and escaped to stay on one
 //! line. Each level is rate-limited (`log/rate_limit.rs`).
 //!
-//! Logging never blocks on the reader ([`Lines`]), so call [`flush`] before exiting.
+//! Logging never blocks on the reader ([`LogQueue`]), so call [`flush`] before exiting.
 
 mod format;
-mod lines;
+mod queue;
 mod rate_limit;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -17,8 +17,9 @@ use std::panic;
 use std::sync::OnceLock;
 
 pub use format::LogFormat;
-pub use lines::Lines;
+pub use queue::LogQueue;
 
+pub use crate::ops::compat::log::*;
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
@@ -50,7 +51,7 @@ fn parse_filter(text: &str) -> Option<EnvFilter> {
 }
 
 /// The queue for standard error, set by [`start`].
-static LINES: OnceLock<Lines> = OnceLock::new();
+static LINES: OnceLock<LogQueue> = OnceLock::new();
 /// Replaces the subscriber's filter.
 static REFILTER: OnceLock<Box<dyn Fn(EnvFilter) + Send + Sync>> = OnceLock::new();
 
@@ -74,7 +75,7 @@ macro_rules! begin {
 /// The writer thread cannot be started.
 pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
     let Some(filter) = parse_filter(filter) else { return Ok(()) };
-    let lines = Lines::to(io::stderr(), "log")?;
+    let lines = LogQueue::spawn(io::stderr(), "log")?;
     if LINES.set(lines).is_err() {
         return Ok(());
     }
@@ -88,16 +89,16 @@ pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
     let lines = if io::stderr().is_terminal() { lines } else { lines.with_ansi(false) };
     let started = match format {
         LogFormat::Text => begin!(lines),
-        LogFormat::Json => begin!(lines.event_format(format::Json)),
+        LogFormat::Json => begin!(lines.event_format(format::JsonFormatter)),
     };
     // Keep a subscriber that is already installed, as in tests.
     drop(started);
     panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::capture();
         let thread = std::thread::current();
-        say(format_args!("thread '{}' {panic}", thread.name().unwrap_or("unnamed")));
+        write_unfiltered(format_args!("thread '{}' {panic}", thread.name().unwrap_or("unnamed")));
         if backtrace.status() == BacktraceStatus::Captured {
-            say(backtrace);
+            write_unfiltered(backtrace);
         }
         flush();
     }));
@@ -105,20 +106,20 @@ pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
 }
 
 /// Replaces the log filter. Ignores an invalid one.
-pub fn refilter(filter: &str) {
+pub fn set_filter(filter: &str) {
     if let (Some(refilter), Some(filter)) = (REFILTER.get(), parse_filter(filter)) {
         refilter(filter);
     }
 }
 
 /// Logs a message, bypassing the filter and the rate limit. Does nothing before [`start`].
-pub fn say(what: impl Display) {
+pub fn write_unfiltered(what: impl Display) {
     if let Some(lines) = LINES.get() {
-        lines.push(format::line(Level::ERROR, &what.to_string()).as_bytes());
+        lines.push(format::format_line(Level::ERROR, &what.to_string()).as_bytes());
     }
 }
 
-/// Waits briefly for queued lines to be written; see [`Lines::flush`].
+/// Waits briefly for queued lines to be written; see [`LogQueue::flush`].
 pub fn flush() {
     if let Some(lines) = LINES.get() {
         lines.flush();
@@ -127,8 +128,8 @@ pub fn flush() {
 
 /// Returns the number of lines dropped by the queue or the rate limit.
 #[must_use]
-pub fn left_out() -> u64 {
-    LINES.get().map_or(0, Lines::left_out) + rate_limit::left_out()
+pub fn dropped_lines() -> u64 {
+    LINES.get().map_or(0, LogQueue::dropped_lines) + rate_limit::dropped_lines()
 }
 
 struct QueuedStderr;
@@ -151,12 +152,12 @@ impl<'a> MakeWriter<'a> for QueuedStderr {
 impl io::Write for LogLineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if let Some(lines) = LINES.get()
-            && let Some(gap) = rate_limit::of(self.0, self.1).admit(line.len(), rate_limit::now())
+            && let Some(gap) = rate_limit::limiter_for(self.0, self.1).admit(line.len(), rate_limit::now())
         {
             if gap > 0 {
                 let notice =
                     format!("{gap} lines of level {} were left out of the log: the rate limit was exceeded", self.0);
-                lines.push(format::line(Level::WARN, &notice).as_bytes());
+                lines.push(format::format_line(Level::WARN, &notice).as_bytes());
             }
             lines.push(line);
         }
@@ -173,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_and_directives_are_filters_and_nonsense_is_not() {
+    fn log_filter_accepts_levels_and_directives_and_rejects_invalid_text() {
         for text in ["info", "off", "warn,aep_relay::engine=debug", "aep_relay=trace"] {
             assert!(is_filter(text), "{text}");
         }

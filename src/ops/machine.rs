@@ -34,20 +34,20 @@ impl Machine {
     /// Raises the soft descriptor limit, often only 1,024, to the hard one, and detects the resources. If the system
     /// does not report them, assumes one core and 1,024 descriptors.
     #[must_use]
-    pub fn probe() -> Self {
+    pub fn raise_limit_and_detect() -> Self {
         let _keeps_the_current_limit = rlimit::increase_nofile_limit(u64::MAX);
-        Self::current()
+        Self::detect()
     }
 
     /// Detects the resources without changing the process's limits.
-    pub(crate) fn current() -> Self {
+    pub(crate) fn detect() -> Self {
         let cores = thread::available_parallelism().map_or(1, NonZero::get).min(CORES_MAX);
-        Self { cores, descriptors: descriptors(), memory: memory() }
+        Self { cores, descriptors: descriptor_limit(), memory: available_memory() }
     }
 
     /// Returns how many connections the unreserved descriptors allow, at least 1.
     #[must_use]
-    pub fn connections(&self, cores: usize) -> usize {
+    pub fn connection_capacity(&self, cores: usize) -> usize {
         let cores = u64::try_from(cores).unwrap_or(u64::MAX);
         let own = cores.saturating_mul(DESCRIPTORS_PER_CORE).saturating_add(DESCRIPTORS_PROCESS);
         usize::try_from(self.descriptors.saturating_sub(own)).unwrap_or(usize::MAX).max(1)
@@ -56,7 +56,7 @@ impl Machine {
     /// Returns how many publishers may connect beyond `connections_max`.
     pub(crate) fn publisher_reserve(&self, cores: usize, connections_max: usize) -> usize {
         let wanted = (connections_max / 8).max(PUBLISHER_RESERVE_MIN);
-        let possible = self.connections(cores).saturating_add(PUBLISHER_DESCRIPTORS);
+        let possible = self.connection_capacity(cores).saturating_add(PUBLISHER_DESCRIPTORS);
         wanted.min(possible.saturating_sub(connections_max))
     }
 }
@@ -76,21 +76,26 @@ pub(crate) fn reserve_descriptor_table(connections: usize) {
 }
 
 /// Returns the file descriptor limit. macOS accepts a soft limit above the one that it enforces.
-fn descriptors() -> u64 {
+fn descriptor_limit() -> u64 {
     let soft = rlimit::Resource::NOFILE.get_soft().unwrap_or(1024);
     soft.min(read_sysctl("kern.maxfilesperproc").unwrap_or(u64::MAX))
 }
 
 /// Returns the available bytes, ignoring limits that cannot be read.
-fn memory() -> u64 {
+fn available_memory() -> u64 {
     let space = rlimit::Resource::AS.get_soft().unwrap_or(u64::MAX);
-    let installed = read_proc("meminfo").and_then(|text| installed(&text)).or_else(kernel_memory).unwrap_or(u64::MAX);
+    let installed = read_proc("meminfo")
+        .and_then(|text| parse_mem_total(&text))
+        .or_else(installed_memory_from_kernel)
+        .unwrap_or(u64::MAX);
     let groups = read_proc("self/cgroup").unwrap_or_default();
-    space.min(installed).min(group_limit(&groups, |file| fs::read_to_string(Path::new(CONTROL_GROUPS).join(file)).ok()))
+    space
+        .min(installed)
+        .min(cgroup_memory_limit(&groups, |file| fs::read_to_string(Path::new(CONTROL_GROUPS).join(file)).ok()))
 }
 
 /// Asks the kernel for the installed bytes. Linux needs this if `/proc` is missing or restricted, as in a chroot.
-fn kernel_memory() -> Option<u64> {
+fn installed_memory_from_kernel() -> Option<u64> {
     cfg_select! {
         target_os = "linux" => {
             let system = rustix::system::sysinfo();
@@ -101,7 +106,7 @@ fn kernel_memory() -> Option<u64> {
 }
 
 /// Returns `MemTotal` in bytes.
-fn installed(meminfo: &str) -> Option<u64> {
+fn parse_mem_total(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok().map(|kib: u64| kib.saturating_mul(1024))
 }
@@ -109,7 +114,7 @@ fn installed(meminfo: &str) -> Option<u64> {
 /// Returns the lowest memory limit of the process's cgroups (v1 or v2) and their ancestors. `groups` is the content of
 /// `/proc/self/cgroup`. In a container it may name groups that are not visible; the visible root is then the
 /// container's own group.
-fn group_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
+fn cgroup_memory_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
     let limits = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next()?, Path::new(parts.next()?.trim_start_matches('/')));
@@ -134,22 +139,22 @@ mod tests {
     #[test]
     fn connections_exclude_the_reserved_descriptors() {
         let machine = Machine { cores: 2, descriptors: 20_000, memory: 0 };
-        assert_eq!(machine.connections(2), 20_000 - 64 - 32);
-        assert_eq!(machine.connections(64), 20_000 - 64 - 1024);
-        assert_eq!(Machine { cores: 1, descriptors: 10, memory: 0 }.connections(1), 1);
-        assert!(Machine { cores: 1, descriptors: u64::MAX, memory: 0 }.connections(1) > 1_000_000);
+        assert_eq!(machine.connection_capacity(2), 20_000 - 64 - 32);
+        assert_eq!(machine.connection_capacity(64), 20_000 - 64 - 1024);
+        assert_eq!(Machine { cores: 1, descriptors: 10, memory: 0 }.connection_capacity(1), 1);
+        assert!(Machine { cores: 1, descriptors: u64::MAX, memory: 0 }.connection_capacity(1) > 1_000_000);
     }
 
     #[test]
     fn the_publishers_reserve_fits_in_the_descriptors() {
         let machine = Machine { cores: 2, descriptors: 20_000, memory: 0 };
-        let limits = [10, 8000, machine.connections(2), 30_000];
+        let limits = [10, 8000, machine.connection_capacity(2), 30_000];
         assert_eq!(limits.map(|limit| machine.publisher_reserve(2, limit)), [32, 1000, 16, 0]);
     }
 
     #[test]
-    fn a_probe_returns_plausible_values() {
-        let machine = Machine::probe();
+    fn detected_resources_are_plausible() {
+        let machine = Machine::raise_limit_and_detect();
         assert!((1..=CORES_MAX).contains(&machine.cores));
         assert!(machine.descriptors > 0);
         assert!((1 << 20..u64::MAX).contains(&machine.memory), "{}", machine.memory);
@@ -157,14 +162,14 @@ mod tests {
 
     #[test]
     fn the_installed_memory_is_read_in_kib() {
-        assert_eq!(installed("MemFree: 1 kB\nMemTotal:       24683404 kB\n"), Some(24_683_404 << 10));
-        assert_eq!(installed("MemTotal: much"), None);
+        assert_eq!(parse_mem_total("MemFree: 1 kB\nMemTotal:       24683404 kB\n"), Some(24_683_404 << 10));
+        assert_eq!(parse_mem_total("MemTotal: much"), None);
     }
 
     #[test]
     fn the_lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
         let limit = |groups: &str, files: &[(&str, &str)]| {
-            group_limit(groups, |file| {
+            cgroup_memory_limit(groups, |file| {
                 let (_, text) = files.iter().find(|(path, _)| Path::new(path) == file)?;
                 Some(format!("{text}\n"))
             })

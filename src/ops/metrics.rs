@@ -59,6 +59,7 @@ pub use labels::{
 pub use value::{Counter, Counters, Gauge, Gauges, Histogram};
 
 use crate::limits::Limits;
+pub use crate::ops::compat::metrics::*;
 use crate::ops::principals::PrincipalTable;
 use limit_usage::LimitRow;
 use value::{MetricValue, Sample};
@@ -237,7 +238,7 @@ impl CoreMetrics {
 
 /// The usage of one limit.
 #[derive(Debug, Clone, Copy)]
-pub struct BoundLevel {
+pub struct LimitUsage {
     /// The name of the limit's setting.
     pub what: &'static str,
     /// The current usage.
@@ -283,7 +284,7 @@ impl Metrics {
 
     /// Also reports the usage of `limits`.
     #[must_use]
-    pub fn within(self, limits: &Limits) -> Self {
+    pub fn with_limits(self, limits: &Limits) -> Self {
         Self { limit_rows: limit_usage::limit_rows(limits, self.cores).into(), ..self }
     }
 
@@ -322,16 +323,16 @@ impl Metrics {
     }
 
     /// Updates the reported limits after a reload.
-    pub fn relimit(&self, limits: &Limits) {
+    pub fn set_limits(&self, limits: &Limits) {
         let new = limit_usage::limit_rows(limits, self.cores);
         for (row, new) in self.limit_rows.iter().zip(new) {
             row.max.store(new.max.into_inner(), Ordering::Relaxed);
         }
     }
 
-    /// Returns the usage of each limit given to [`Self::within`].
-    pub fn levels(&self) -> impl Iterator<Item = BoundLevel> {
-        self.limit_rows.iter().map(|row| BoundLevel {
+    /// Returns the usage of each limit given to [`Self::with_limits`].
+    pub fn limit_usage(&self) -> impl Iterator<Item = LimitUsage> {
+        self.limit_rows.iter().map(|row| LimitUsage {
             what: row.what,
             used: self.sum(row.used),
             max: row.max.load(Ordering::Relaxed) as u64,
@@ -356,7 +357,7 @@ mod tests {
     use std::time::Duration;
 
     /// Returns the exposition without the `process_` metrics, which vary.
-    fn own(metrics: &Metrics) -> String {
+    fn exposition_without_process_metrics(metrics: &Metrics) -> String {
         let text = metrics.exposition(Format::Text);
         text.lines().filter(|line| !line.contains("process_")).map(|line| format!("{line}\n")).collect()
     }
@@ -369,7 +370,7 @@ mod tests {
         second.events_in.add(4);
         second.connections.raise(ConnectionKind::EventStream);
         second.endings.increment(Ending::SlowConsumer);
-        first.requests.increment(RequestLabels { endpoint: Endpoint::Events, status: StatusClass::of(202) });
+        first.requests.increment(RequestLabels { endpoint: Endpoint::Events, status: StatusClass::from_status(202) });
         first.turn_seconds.observe(Duration::from_millis(7));
         second.turn_seconds.observe(Duration::from_millis(1500));
         first.sessions.set(5);
@@ -403,11 +404,11 @@ mod tests {
     #[test]
     fn a_limit_and_its_usage_have_the_same_label() {
         let limits = Limits { connections_max: 4, delivery_bytes_max: 10, ..Limits::default() };
-        let metrics = Metrics::new(2).within(&limits);
+        let metrics = Metrics::new(2).with_limits(&limits);
         metrics.core(0).connections.raise(ConnectionKind::WebSocket);
         metrics.core(1).connections.raise(ConnectionKind::Http);
         metrics.core(1).delivery_block_bytes.set(7);
-        let text = own(&metrics);
+        let text = exposition_without_process_metrics(&metrics);
         for line in [
             "aep_relay_limit_used{what=\"max-connections\"} 2",
             "aep_relay_limit{what=\"max-connections\"} 4",
@@ -422,26 +423,26 @@ mod tests {
     fn a_renamed_metric_is_served_under_both_names() {
         let metrics = Metrics::new(1);
         metrics.core(0).bytes_in.add(5);
-        let text = own(&metrics);
+        let text = exposition_without_process_metrics(&metrics);
         assert!(text.contains("\naep_relay_network_receive_bytes_total 5\n"), "{text}");
         assert!(text.contains("\n# HELP aep_relay_bytes_in_total Alias of"), "{text}");
         assert!(text.contains("\naep_relay_bytes_in_total 5\n"), "{text}");
     }
 
     #[test]
-    fn the_number_of_lines_does_not_depend_on_what_was_counted() {
+    fn exposition_line_count_is_independent_of_metric_values() {
         let metrics = Metrics::new(3);
-        let before = own(&metrics).lines().count();
+        let before = exposition_without_process_metrics(&metrics).lines().count();
         let core = metrics.core(1);
-        core.requests.increment(RequestLabels { endpoint: Endpoint::Other, status: StatusClass::of(777) });
+        core.requests.increment(RequestLabels { endpoint: Endpoint::Other, status: StatusClass::from_status(777) });
         core.rejected.increment(RejectionCode::InvalidEvent);
         core.bytes_out.add(u64::MAX);
         core.bytes_out.add(u64::MAX);
-        assert_eq!(own(&metrics).lines().count(), before);
+        assert_eq!(exposition_without_process_metrics(&metrics).lines().count(), before);
     }
 
     #[test]
-    fn every_name_and_help_is_fit_for_the_exposition() {
+    fn every_metric_name_and_help_text_is_valid_in_the_exposition() {
         let mut names = HashSet::new();
         let features = features::FEATURE_ROWS.iter().map(|row| (row.name, row.help));
         for (name, help) in ROWS.iter().map(|row| (row.name, row.help)).chain(features) {
@@ -454,16 +455,16 @@ mod tests {
     #[test]
     fn an_unknown_core_is_not_reported() {
         let metrics = Metrics::new(1);
-        let before = own(&metrics);
+        let before = exposition_without_process_metrics(&metrics);
         metrics.core(1).turns.increment();
-        assert_eq!(own(&metrics), before);
+        assert_eq!(exposition_without_process_metrics(&metrics), before);
     }
 
     #[test]
     fn a_named_thread_is_summed_but_not_listed_as_a_core() {
         let metrics = Metrics::with_threads(1, &["first", "second"]);
-        let lines = own(&Metrics::new(1));
-        assert_eq!(own(&metrics), lines);
+        let lines = exposition_without_process_metrics(&Metrics::new(1));
+        assert_eq!(exposition_without_process_metrics(&metrics), lines);
         metrics.core(0).events_in.add(1);
         metrics.thread("first").events_in.add(2);
         metrics.thread("second").events_in.add(4);
@@ -471,7 +472,7 @@ mod tests {
         metrics.core(1).events_in.add(16);
         assert_eq!(metrics.sum(|set| set.events_in.value()), 7);
         assert_eq!(metrics.thread("second").events_in.value(), 4);
-        assert!(own(&metrics).contains("aep_relay_events_in_total 7\n"));
-        assert_eq!(own(&metrics).lines().count(), lines.lines().count());
+        assert!(exposition_without_process_metrics(&metrics).contains("aep_relay_events_in_total 7\n"));
+        assert_eq!(exposition_without_process_metrics(&metrics).lines().count(), lines.lines().count());
     }
 }

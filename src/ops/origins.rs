@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_addresses_are_origins_too() {
+    fn origins_may_have_ports_and_ip_addresses() {
         for text in ["http://[::1]", "http://[::1]:8080", "https://a.example:8443", "http://127.0.0.1:1", "app://x"] {
             assert_eq!(Origins::parse(text), Some(Origins::Listed(vec![text.to_owned()])), "{text}");
         }

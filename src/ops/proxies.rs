@@ -40,7 +40,11 @@ impl TrustedProxies {
 
     /// Returns the last hop that is not a trusted proxy. A client can forge the hops before that one. An IPv6 address
     /// is reduced to its /64 network, because one host usually has all of it. `peer` is `None` on a Unix socket.
-    pub(crate) fn client<'a>(&self, peer: Option<IpAddr>, forwarded: impl Iterator<Item = &'a [u8]>) -> Option<IpAddr> {
+    pub(crate) fn client_address<'a>(
+        &self,
+        peer: Option<IpAddr>,
+        forwarded: impl Iterator<Item = &'a [u8]>,
+    ) -> Option<IpAddr> {
         let mut hops: Vec<&[u8]> = forwarded.flat_map(|header| header.split(|byte| *byte == b',')).collect();
         let mut client = peer.map(|peer| peer.to_canonical());
         while self.trusts(client)
@@ -48,12 +52,17 @@ impl TrustedProxies {
         {
             client = Some(hop.to_canonical());
         }
-        client.map(|address| if address.is_ipv4() { address } else { Ipv6Addr::from(bits(address) >> 64 << 64).into() })
+        client.map(
+            |address| {
+                if address.is_ipv4() { address } else { Ipv6Addr::from(address_bits(address) >> 64 << 64).into() }
+            },
+        )
     }
 
     fn contains(&self, address: IpAddr) -> bool {
         self.networks.iter().any(|(network, host_bits)| {
-            network.is_ipv4() == address.is_ipv4() && (bits(*network) ^ bits(address)).unbounded_shr(*host_bits) == 0
+            network.is_ipv4() == address.is_ipv4()
+                && (address_bits(*network) ^ address_bits(address)).unbounded_shr(*host_bits) == 0
         })
     }
 }
@@ -63,7 +72,7 @@ fn parse_hop(hop: &[u8]) -> Option<IpAddr> {
     text.parse().or_else(|_| text.parse().map(|with_port: SocketAddr| with_port.ip())).ok()
 }
 
-fn bits(address: IpAddr) -> u128 {
+fn address_bits(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => address.to_bits().into(),
         IpAddr::V6(address) => address.to_bits(),
@@ -85,7 +94,10 @@ mod tests {
             ("::1", "2001:db8::5", "2001:db8::"),
             ("unix", "192.0.2.2", "192.0.2.2"),
         ] {
-            assert_eq!(proxies.client(peer.parse().ok(), headers.lines().map(str::as_bytes)), client.parse().ok());
+            assert_eq!(
+                proxies.client_address(peer.parse().ok(), headers.lines().map(str::as_bytes)),
+                client.parse().ok()
+            );
         }
         assert!(["10.0.0.0/33", "10.0.0.0/", "*", "proxy"].iter().all(|text| TrustedProxies::parse(text).is_none()));
     }

@@ -44,7 +44,7 @@ impl RelayUrl {
 
     /// Returns the URL for a listen address.
     #[must_use]
-    pub fn of_listener(address: &str) -> Self {
+    pub fn from_listen_address(address: &str) -> Self {
         Self(if unix_path(address).is_some() { address.to_owned() } else { format!("http://{address}") })
     }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_relay_is_named_by_a_plain_url() {
+    fn only_plain_relay_urls_are_accepted() {
         for (text, url) in [
             ("", "http://127.0.0.1:8787/x"),
             ("http://relay:1", "http://relay:1/x"),

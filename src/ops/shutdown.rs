@@ -30,10 +30,13 @@ const REPEAT_WINDOW: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// The handlers or a thread could not be set up.
-pub fn on_signals(drain: impl Fn() + Send + 'static, reload: impl Fn() + Send + 'static) -> io::Result<()> {
-    let is_ignored = read_proc("self/status").is_some_and(|status| ignores(&status, SIGHUP));
+pub fn install_signal_handlers(
+    drain: impl Fn() + Send + 'static,
+    reload: impl Fn() + Send + 'static,
+) -> io::Result<()> {
+    let is_ignored = read_proc("self/status").is_some_and(|status| is_signal_ignored(&status, SIGHUP));
     let mut signals = Signals::new([SIGHUP, SIGTERM, SIGINT].iter().skip(usize::from(is_ignored)))?;
-    let (drain, reload) = (on_demand("drain", drain)?, on_demand("reload", reload)?);
+    let (drain, reload) = (spawn_triggered_worker("drain", drain)?, spawn_triggered_worker("reload", reload)?);
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut first_at: Option<Instant> = None;
         for signal in signals.forever() {
@@ -56,14 +59,14 @@ pub fn on_signals(drain: impl Fn() + Send + 'static, reload: impl Fn() + Send + 
 }
 
 /// Starts a thread that runs `work` for each message. At most one message is queued.
-fn on_demand(name: &str, work: impl Fn() + Send + 'static) -> io::Result<Sender<()>> {
+fn spawn_triggered_worker(name: &str, work: impl Fn() + Send + 'static) -> io::Result<Sender<()>> {
     let (demand, demands) = bounded(1);
     thread::Builder::new().name(name.to_owned()).spawn(move || demands.iter().for_each(|()| work()))?;
     Ok(demand)
 }
 
 /// Returns whether `status`, the content of `/proc/PID/status`, lists `signal` as ignored.
-fn ignores(status: &str, signal: i32) -> bool {
+fn is_signal_ignored(status: &str, signal: i32) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
@@ -76,6 +79,8 @@ mod tests {
     #[test]
     fn ignored_signals_are_read_from_their_mask() {
         let status = "Name:\taep-relay\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\nSigCgt:\t0\n";
-        assert!(ignores(status, SIGHUP) && !ignores(status, SIGINT) && !ignores("", SIGHUP));
+        assert!(
+            is_signal_ignored(status, SIGHUP) && !is_signal_ignored(status, SIGINT) && !is_signal_ignored("", SIGHUP)
+        );
     }
 }

@@ -14,11 +14,11 @@ use smallvec::SmallVec;
 pub struct Barrier<W> {
     sent: Vec<u64>,
     acknowledged: Vec<u64>,
-    waiting: VecDeque<Wait<W>>,
+    waiting: VecDeque<QueuedWaiter<W>>,
 }
 
 #[derive(Debug)]
-struct Wait<W> {
+struct QueuedWaiter<W> {
     /// The acknowledgement count that each receiver must reach.
     until: SmallVec<[u64; 4]>,
     waiter: W,
@@ -32,14 +32,14 @@ impl<W> Barrier<W> {
     }
 
     /// Records an item sent to a receiver.
-    pub fn hand_over(&mut self, receiver: usize) {
+    pub fn record_sent(&mut self, receiver: usize) {
         if let Some(count) = self.sent.get_mut(receiver) {
             *count += 1;
         }
     }
 
     /// Records a receiver's acknowledgement of its oldest outstanding item.
-    pub fn acknowledged(&mut self, receiver: usize) {
+    pub fn record_ack(&mut self, receiver: usize) {
         if let Some(count) = self.acknowledged.get_mut(receiver) {
             *count += 1;
             debug_assert!(
@@ -50,8 +50,8 @@ impl<W> Barrier<W> {
     }
 
     /// Queues `waiter` until everything sent so far is acknowledged.
-    pub fn wait(&mut self, waiter: W) {
-        self.waiting.push_back(Wait { until: SmallVec::from_slice(&self.sent), waiter });
+    pub fn push_waiter(&mut self, waiter: W) {
+        self.waiting.push_back(QueuedWaiter { until: SmallVec::from_slice(&self.sent), waiter });
     }
 
     /// Offers to merge work into the last waiter, so that small items do not pile up. Returns whether it was merged.
@@ -69,7 +69,7 @@ impl<W> Barrier<W> {
     }
 
     /// Removes the first waiter if its wait is over.
-    pub fn take(&mut self) -> Option<W> {
+    pub fn pop_ready(&mut self) -> Option<W> {
         let mut counts = self.waiting.front()?.until.iter().zip(&self.acknowledged);
         let reached = counts.all(|(until, acknowledged)| acknowledged >= until);
         if reached { self.waiting.pop_front().map(|wait| wait.waiter) } else { None }
@@ -89,49 +89,49 @@ mod tests {
     #[test]
     fn waiter_is_released_once_earlier_items_are_acknowledged() {
         let mut barrier = Barrier::new(2);
-        barrier.hand_over(0);
-        barrier.hand_over(1);
-        barrier.acknowledged(1);
-        barrier.wait('a');
-        barrier.wait('b');
-        barrier.hand_over(1);
-        barrier.wait('c');
-        assert_eq!(barrier.take(), None, "the first receiver has acknowledged nothing");
-        barrier.acknowledged(0);
-        assert_eq!((barrier.take(), barrier.take(), barrier.take()), (Some('a'), Some('b'), None));
+        barrier.record_sent(0);
+        barrier.record_sent(1);
+        barrier.record_ack(1);
+        barrier.push_waiter('a');
+        barrier.push_waiter('b');
+        barrier.record_sent(1);
+        barrier.push_waiter('c');
+        assert_eq!(barrier.pop_ready(), None, "the first receiver has acknowledged nothing");
+        barrier.record_ack(0);
+        assert_eq!((barrier.pop_ready(), barrier.pop_ready(), barrier.pop_ready()), (Some('a'), Some('b'), None));
         assert!(!barrier.is_idle(), "an item is still in flight");
-        barrier.acknowledged(1);
+        barrier.record_ack(1);
         assert!(!barrier.is_idle(), "a waiter has not been taken yet");
-        assert_eq!(barrier.take(), Some('c'));
+        assert_eq!(barrier.pop_ready(), Some('c'));
         assert!(barrier.is_idle());
     }
 
     #[test]
     fn waiter_is_released_at_once_if_nothing_is_outstanding() {
         let mut barrier = Barrier::new(1);
-        barrier.wait('a');
-        assert_eq!(barrier.take(), Some('a'));
+        barrier.push_waiter('a');
+        assert_eq!(barrier.pop_ready(), Some('a'));
     }
 
     #[test]
     fn merged_waiters_neither_accumulate_nor_delay_the_first() {
         let mut barrier = Barrier::new(2);
-        barrier.hand_over(0);
+        barrier.record_sent(0);
         for more in 1..=100 {
-            barrier.hand_over(1);
-            barrier.acknowledged(1);
+            barrier.record_sent(1);
+            barrier.record_ack(1);
             let joined = barrier.merge_into_last(|sum| {
                 *sum += more;
                 true
             });
             if !joined {
-                barrier.wait(more);
+                barrier.push_waiter(more);
             }
         }
         assert!(!barrier.merge_into_last(|_| false), "a refused merge should return false");
         assert_eq!(barrier.waiting.len(), 2);
-        barrier.hand_over(1);
-        barrier.acknowledged(0);
-        assert_eq!((barrier.take(), barrier.take(), barrier.take()), (Some(1), Some(5049), None));
+        barrier.record_sent(1);
+        barrier.record_ack(0);
+        assert_eq!((barrier.pop_ready(), barrier.pop_ready(), barrier.pop_ready()), (Some(1), Some(5049), None));
     }
 }

@@ -25,7 +25,7 @@ pub enum Binding {
 /// Returns the start of an SSE response: headers that stop proxies from caching, transforming or buffering it, and a
 /// comment that tells the client that the stream is open.
 #[must_use]
-pub fn event_stream(group: Group, heartbeat: &'static [u8], heartbeat_interval: Duration) -> EventStreamOpen {
+pub fn sse_response_start(group: Group, heartbeat: &'static [u8], heartbeat_interval: Duration) -> EventStreamOpen {
     EventStreamOpen {
         group,
         fields: vec![
@@ -46,7 +46,7 @@ pub fn event_stream(group: Group, heartbeat: &'static [u8], heartbeat_interval: 
 pub fn accept_websocket(request: &Request<'_>) -> Result<[u8; 28], Response> {
     let refused = |code, detail: &'static str, fields| Err(Refusal::new(code, detail).response(fields));
     let upgrade = ("upgrade", Cow::Borrowed("websocket"));
-    match Handshake::of(request.head) {
+    match Handshake::from_request(request.head) {
         Handshake::NotAnUpgrade => {
             refused(HttpCode::UpgradeRequired, "this path requires a WebSocket upgrade", vec![upgrade])
         }

@@ -5,19 +5,19 @@
 //!
 //! Invariant: each line is returned once and in order, whatever the budgets.
 
-mod mistake;
+mod format_hints;
 
 use std::fmt::Display;
 use std::ops::Range;
 
 use memchr::memchr;
 
-use crate::wire::http1::gzip::has_coding;
+use crate::wire::http1::gzip::has_content_encoding;
 use crate::wire::http1::{Framing, RequestHead};
-use crate::wire::json::JsonFault;
+use crate::wire::json::JsonError;
 use crate::wire::ndjson::LineCount;
 
-pub(crate) use mistake::BatchMistake;
+pub(crate) use format_hints::BatchFormatError;
 
 const CONTENT_TYPE_RULE: &str = "content-type: must be application/json for one event, or application/x-ndjson for \
                                  one event per line; with curl, set it with -H and send a file with --data-binary";
@@ -33,7 +33,7 @@ pub enum BodyKind {
 
 /// Why a body is refused before it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BodyRefusal {
+pub enum BodyRejection {
     /// 415: unsupported content type or encoding. Holds the error detail.
     Unsupported(&'static str),
     /// 413: `Content-Length` exceeds the limit.
@@ -45,19 +45,19 @@ impl BodyKind {
     ///
     /// # Errors
     /// Fails for an unsupported type or encoding first, and then for a declared length above `bytes_max`.
-    pub fn of(head: &RequestHead<'_>, bytes_max: usize) -> Result<Self, BodyRefusal> {
+    pub fn from_headers(head: &RequestHead<'_>, bytes_max: usize) -> Result<Self, BodyRejection> {
         let kind = match head.field("content-type").map(media_type) {
             Some(kind) if kind.eq_ignore_ascii_case(b"application/json") => Self::Single,
             Some(kind) if kind.eq_ignore_ascii_case(b"application/x-ndjson") => Self::Lines,
             Some(kind) if kind.eq_ignore_ascii_case(b"application/jsonl") => Self::Lines,
-            _ => return Err(BodyRefusal::Unsupported(CONTENT_TYPE_RULE)),
+            _ => return Err(BodyRejection::Unsupported(CONTENT_TYPE_RULE)),
         };
         // The engine inflates gzip. Values that name no compression, such as `utf-8`, are ignored.
-        if has_coding(head, &["br", "compress", "deflate", "x-compress", "zstd"]) {
-            return Err(BodyRefusal::Unsupported("content-encoding: not supported; use gzip or no compression"));
+        if has_content_encoding(head, &["br", "compress", "deflate", "x-compress", "zstd"]) {
+            return Err(BodyRejection::Unsupported("content-encoding: not supported; use gzip or no compression"));
         }
         match head.framing {
-            Framing::Length(length) if length > bytes_max as u64 => Err(BodyRefusal::TooLarge),
+            Framing::Length(length) if length > bytes_max as u64 => Err(BodyRejection::TooLarge),
             _ => Ok(kind),
         }
     }
@@ -70,7 +70,7 @@ impl BodyKind {
 
     /// Decodes a [`BodyKind::tag`].
     #[must_use]
-    pub const fn of_tag(tag: u32) -> Self {
+    pub const fn from_tag(tag: u32) -> Self {
         if tag == Self::Lines.tag() { Self::Lines } else { Self::Single }
     }
 }
@@ -108,7 +108,7 @@ impl BodyLines {
             BodyKind::Single => 1,
             BodyKind::Lines => most.saturating_add(1),
         };
-        let lines = self.count.as_mut()?.walk(&self.body, enough, budget)?;
+        let lines = self.count.as_mut()?.count_within_budget(&self.body, enough, budget)?;
         self.count = None;
         Some(lines)
     }
@@ -120,7 +120,7 @@ impl BodyLines {
 
     /// Returns the current line and its 1-based number, or `None` after the last line.
     #[must_use]
-    pub fn line(&self) -> Option<(u64, &[u8])> {
+    pub fn current_line(&self) -> Option<(u64, &[u8])> {
         let line = self.body.get(self.line.clone())?;
         (self.line.start < self.body.len()).then_some((self.number, line))
     }
@@ -133,10 +133,10 @@ impl BodyLines {
     /// Describes the current line's `error`, with advice if the body is a batch in the wrong format. `fault` is the
     /// line's JSON error, if it has one.
     #[cold]
-    pub(crate) fn explain(&self, error: &dyn Display, fault: Option<&JsonFault>) -> String {
-        match self.line().and_then(|(_, line)| BatchMistake::in_event(line, fault)) {
+    pub(crate) fn describe_error(&self, error: &dyn Display, fault: Option<&JsonError>) -> String {
+        match self.current_line().and_then(|(_, line)| BatchFormatError::detect_in_event(line, fault)) {
             // No line continues the event, so it is truncated.
-            Some(BatchMistake::Unfinished) if self.is_last() => error.to_string(),
+            Some(BatchFormatError::Unfinished) if self.is_last() => error.to_string(),
             Some(mistake) => format!("{error}: {}", mistake.advice()),
             None => error.to_string(),
         }
@@ -144,8 +144,8 @@ impl BodyLines {
 
     /// Describes a body with more than `events_max` lines. If it is pretty-printed, its lines are not events.
     #[cold]
-    pub(crate) fn explain_excess(&self, events_max: usize) -> String {
-        match BatchMistake::in_first_line(&self.body) {
+    pub(crate) fn describe_too_many_lines(&self, events_max: usize) -> String {
+        match BatchFormatError::detect_in_first_line(&self.body) {
             Some(mistake) => format!("AEP_MAX_BATCH: more than {events_max} lines in one batch: {}", mistake.advice()),
             None => format!("AEP_MAX_BATCH: more than {events_max} events in one batch; split the batch"),
         }
@@ -171,10 +171,10 @@ impl BodyLines {
 mod tests {
     use super::*;
 
-    fn lines(kind: BodyKind, body: &str) -> Vec<(u64, String)> {
+    fn split_lines(kind: BodyKind, body: &str) -> Vec<(u64, String)> {
         let mut lines = BodyLines::new(kind, body.as_bytes().to_vec());
         let mut seen = Vec::new();
-        while let Some((number, line)) = lines.line() {
+        while let Some((number, line)) = lines.current_line() {
             seen.push((number, String::from_utf8(line.to_vec()).unwrap()));
             lines.advance();
         }
@@ -184,10 +184,10 @@ mod tests {
     #[test]
     fn ndjson_splits_into_lines_and_json_is_one_line() {
         let text = |number, text: &str| (number, text.to_owned());
-        assert_eq!(lines(BodyKind::Lines, "a\n\nb"), [text(1, "a"), text(2, ""), text(3, "b")]);
-        assert_eq!(lines(BodyKind::Lines, "a\n"), [text(1, "a")]);
-        assert_eq!(lines(BodyKind::Lines, ""), []);
-        assert_eq!(lines(BodyKind::Single, "{\n}\n"), [text(1, "{\n}\n")]);
+        assert_eq!(split_lines(BodyKind::Lines, "a\n\nb"), [text(1, "a"), text(2, ""), text(3, "b")]);
+        assert_eq!(split_lines(BodyKind::Lines, "a\n"), [text(1, "a")]);
+        assert_eq!(split_lines(BodyKind::Lines, ""), []);
+        assert_eq!(split_lines(BodyKind::Single, "{\n}\n"), [text(1, "{\n}\n")]);
     }
 
     #[test]
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn body_kind_round_trips_through_its_tag() {
         assert_eq!(
-            [BodyKind::Single, BodyKind::Lines].map(|kind| BodyKind::of_tag(kind.tag())),
+            [BodyKind::Single, BodyKind::Lines].map(|kind| BodyKind::from_tag(kind.tag())),
             [BodyKind::Single, BodyKind::Lines]
         );
     }

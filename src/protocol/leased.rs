@@ -1,27 +1,27 @@
 //! Runs a protocol only while this relay holds a store's lease, and answers for it as a standby otherwise.
 //!
 //! For each [term](LeaseTerm) of the lease, a background thread builds a new value of the protocol for every core and
-//! sends it as a [`TermOffer`]. When the term ends, the core ends the protocol's connections and drops the value.
+//! sends it as a [`LeaseTermOffer`]. When the term ends, the core ends the protocol's connections and drops the value.
 //! Messages between cores carry their term's id, so that a later term never receives them.
 
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 
-use super::by_conn::ByConn;
+use super::conn_map::ConnMap;
 use super::principal::{Principal, TokenLapse};
-use super::refusal::come_back_later;
+use super::refusal::retry_after_header;
 use super::routes::{self, Auth, Path};
 use super::{AccessRefusal, Protocol, Refused, Request};
 use crate::base::lease_term::LeaseTerm;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, MovedState, Outbox, Post, Response, Undone,
-    Verdict, Who, Work,
+    Admits, ClientIdentity, ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, MovedState, Outbox, Post,
+    Response, UnprocessedBytes, Verdict, Work,
 };
 use crate::limits::Limits;
 use crate::ops::metrics;
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
 /// The error message for the requests that are in flight when a term ends.
@@ -44,7 +44,7 @@ impl<R: Copy> LeasedRoutes<R> {
     pub(crate) fn new(table: &[Path<R>]) -> Self {
         let methods = &[("GET", Auth::Open, LeasedRoute::Role), ("HEAD", Auth::Open, LeasedRoute::Role)];
         let mut paths = vec![Path { pattern: "/healthz/active", label: metrics::Endpoint::Health, methods }];
-        paths.extend(routes::convert(table, |route| Some(LeasedRoute::Protocol(route))));
+        paths.extend(routes::convert_endpoints(table, |route| Some(LeasedRoute::Protocol(route))));
         Self(paths)
     }
 }
@@ -71,13 +71,13 @@ pub(crate) trait Leasable: Protocol {
     ) -> Verdict;
 
     /// Does what [`Protocol::refusal`] does.
-    fn refused(refused: Refused) -> Response;
+    fn rejection_response(refused: Refused) -> Response;
 
     /// Does what [`Protocol::access_refusal`] does.
-    fn access_refused(refused: AccessRefusal) -> Response;
+    fn access_denied_response(refused: AccessRefusal) -> Response;
 
     /// Returns a response with status 503 and `Retry-After`.
-    fn unavailable(message: &'static str) -> Response;
+    fn unavailable_response(message: &'static str) -> Response;
 
     /// Answers every request that awaits a response with 503, and ends all streams and WebSockets. Leaves requests
     /// alone whose body is still arriving.
@@ -85,7 +85,7 @@ pub(crate) trait Leasable: Protocol {
 }
 
 /// One core's part of a term.
-pub(crate) struct TermOffer<P> {
+pub(crate) struct LeaseTermOffer<P> {
     pub(crate) protocol: P,
     pub(crate) term: Arc<LeaseTerm>,
     /// Dropped together with the protocol, which tells the lease thread that this core is done.
@@ -94,13 +94,13 @@ pub(crate) struct TermOffer<P> {
 
 /// A message of a protocol that can have a standby.
 #[derive(Debug)]
-pub(crate) struct TermMail<M> {
+pub(crate) struct LeaseTermMail<M> {
     /// The id of the only term that may receive the message. `None` addresses whichever protocol is running.
     pub(crate) term: Option<u64>,
     pub(crate) mail: M,
 }
 
-impl<M: Mail> Mail for TermMail<M> {
+impl<M: Mail> Mail for LeaseTermMail<M> {
     fn weight(&self) -> usize {
         self.mail.weight()
     }
@@ -111,12 +111,12 @@ impl<M: Mail> Mail for TermMail<M> {
 }
 
 /// Adds the term's id to the messages that a protocol sends.
-struct TermPost<'a, M> {
-    post: &'a mut dyn Post<TermMail<M>>,
+struct LeaseTermSender<'a, M> {
+    post: &'a mut dyn Post<LeaseTermMail<M>>,
     term: Option<u64>,
 }
 
-impl<M> Post<M> for TermPost<'_, M> {
+impl<M> Post<M> for LeaseTermSender<'_, M> {
     fn outbox(&mut self) -> &mut dyn Outbox {
         self.post.outbox()
     }
@@ -126,19 +126,19 @@ impl<M> Post<M> for TermPost<'_, M> {
     }
 
     fn mail_ingest(&mut self, to: CoreId, mail: M) {
-        self.post.mail_ingest(to, TermMail { term: self.term, mail });
+        self.post.mail_ingest(to, LeaseTermMail { term: self.term, mail });
     }
 
     fn mail_fanout(&mut self, to: CoreId, mail: M) {
-        self.post.mail_fanout(to, TermMail { term: self.term, mail });
+        self.post.mail_fanout(to, LeaseTermMail { term: self.term, mail });
     }
 
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M) {
-        self.post.mail_ingest_reserved(to, TermMail { term: self.term, mail });
+        self.post.mail_ingest_reserved(to, LeaseTermMail { term: self.term, mail });
     }
 
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M) {
-        self.post.mail_fanout_reserved(to, TermMail { term: self.term, mail });
+        self.post.mail_fanout_reserved(to, LeaseTermMail { term: self.term, mail });
     }
 
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
@@ -148,10 +148,10 @@ impl<M> Post<M> for TermPost<'_, M> {
 
 /// A core's state for a protocol that depends on the lease.
 pub(crate) struct LeaseFollower<P> {
-    offers: Receiver<TermOffer<P>>,
-    current: Option<TermOffer<P>>,
+    offers: Receiver<LeaseTermOffer<P>>,
+    current: Option<LeaseTermOffer<P>>,
     /// The requests of the current term whose body is still arriving.
-    bodies: ByConn<()>,
+    bodies: ConnMap<()>,
     /// The arguments of the last reload, which a new term has not seen.
     reloaded: Option<(Limits, bool)>,
     is_draining: bool,
@@ -160,40 +160,40 @@ pub(crate) struct LeaseFollower<P> {
 impl<P: Leasable> LeaseFollower<P> {
     /// Returns the current term, if the protocol may run. Takes a new offer first, because another core may already be
     /// sending messages for it.
-    fn active(&mut self, now: Now) -> Option<&mut TermOffer<P>> {
+    fn active_term(&mut self, now: Now) -> Option<&mut LeaseTermOffer<P>> {
         if self.current.is_none() {
             self.current = self.offers.try_recv().ok().filter(|_| !self.is_draining);
             if let (Some(offer), Some((limits, control))) = (&mut self.current, &self.reloaded) {
                 offer.protocol.on_reload(limits, *control);
             }
         }
-        self.current.as_mut().filter(|offer| offer.term.check(now) && offer.term.is_loaded())
+        self.current.as_mut().filter(|offer| offer.term.check_held(now) && offer.term.is_loaded())
     }
 
     /// Drops the protocol if its term has ended.
     fn end_lapsed_term(&mut self, out: &mut dyn Outbox) {
         if let Some(mut offer) = self.current.take_if(|offer| offer.term.has_ended()) {
             offer.protocol.end_connections(out);
-            out.tell_undone(P::GROUP, Undone::default());
-            self.bodies = ByConn::default();
+            out.tell_undone(P::GROUP, UnprocessedBytes::default());
+            self.bodies = ConnMap::default();
         }
     }
 }
 
 /// A protocol that runs never, always, or only while the relay holds the lease.
-pub(crate) enum Leased<P> {
+pub(crate) enum LeasedProtocol<P> {
     Disabled,
     Always(P),
     WhileActive(Box<LeaseFollower<P>>),
 }
 
-type LeasedPost<'a, P> = &'a mut dyn Post<TermMail<<P as Protocol>::Mail>>;
+type LeasedPost<'a, P> = &'a mut dyn Post<LeaseTermMail<<P as Protocol>::Mail>>;
 
-impl<P: Leasable> Leased<P> {
+impl<P: Leasable> LeasedProtocol<P> {
     /// Returns a standby that runs the protocols that it receives from `offers`.
-    pub(crate) fn standby(offers: Receiver<TermOffer<P>>) -> Self {
+    pub(crate) fn standby(offers: Receiver<LeaseTermOffer<P>>) -> Self {
         let follower =
-            LeaseFollower { offers, current: None, bodies: ByConn::default(), reloaded: None, is_draining: false };
+            LeaseFollower { offers, current: None, bodies: ConnMap::default(), reloaded: None, is_draining: false };
         Self::WhileActive(Box::new(follower))
     }
 
@@ -206,17 +206,17 @@ impl<P: Leasable> Leased<P> {
     }
 
     /// Calls the protocol. Returns `None` if it is not running.
-    fn call<R>(
+    fn call_if_running<R>(
         &mut self,
         out: LeasedPost<'_, P>,
         callback: impl FnOnce(&mut P, &mut dyn Post<P::Mail>) -> R,
     ) -> Option<R> {
         match self {
             Self::Disabled => None,
-            Self::Always(protocol) => Some(callback(protocol, &mut TermPost { post: out, term: None })),
+            Self::Always(protocol) => Some(callback(protocol, &mut LeaseTermSender { post: out, term: None })),
             Self::WhileActive(follower) => {
-                let offer = follower.active(out.out().now())?;
-                Some(callback(&mut offer.protocol, &mut TermPost { post: out, term: Some(offer.term.id()) }))
+                let offer = follower.active_term(out.out().now())?;
+                Some(callback(&mut offer.protocol, &mut LeaseTermSender { post: out, term: Some(offer.term.id()) }))
             }
         }
     }
@@ -231,24 +231,24 @@ impl<P: Leasable> Leased<P> {
         principal: Option<&Arc<Principal>>,
     ) -> Verdict {
         let verdict = match route {
-            LeasedRoute::Role => Some(Verdict::Respond(match self.call(out, |_, _| ()) {
+            LeasedRoute::Role => Some(Verdict::Respond(match self.call_if_running(out, |_, _| ()) {
                 Some(()) => json_response(200, Vec::new(), &br#"{"role":"active"}"#[..]),
-                None => json_response(503, come_back_later(), &br#"{"role":"standby"}"#[..]),
+                None => json_response(503, retry_after_header(), &br#"{"role":"standby"}"#[..]),
             })),
             LeasedRoute::Protocol(route) => {
-                self.call(out, |protocol, out| protocol.serve(out, conn, route, request, principal))
+                self.call_if_running(out, |protocol, out| protocol.serve(out, conn, route, request, principal))
             }
         };
         if let (Self::WhileActive(follower), Some(Verdict::ReadBody { .. })) = (self, &verdict) {
             follower.bodies.insert(conn, ());
         }
-        verdict.unwrap_or_else(|| Verdict::Respond(P::unavailable(STANDBY)))
+        verdict.unwrap_or_else(|| Verdict::Respond(P::unavailable_response(STANDBY)))
     }
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would silently hide the protocol's own")]
-impl<P: Leasable> Protocol for Leased<P> {
-    type Mail = TermMail<P::Mail>;
+impl<P: Leasable> Protocol for LeasedProtocol<P> {
+    type Mail = LeaseTermMail<P::Mail>;
     type Endpoint = LeasedRoute<P::Route>;
 
     fn paths(&self) -> &'static [Path<Self::Endpoint>] {
@@ -264,11 +264,11 @@ impl<P: Leasable> Protocol for Leased<P> {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        P::refused(refused)
+        P::rejection_response(refused)
     }
 
     fn access_refusal(&self, refused: AccessRefusal) -> Response {
-        P::access_refused(refused)
+        P::access_denied_response(refused)
     }
 
     fn on_request(
@@ -297,27 +297,27 @@ impl<P: Leasable> Protocol for Leased<P> {
             Self::Disabled | Self::Always(_) => true,
             Self::WhileActive(follower) => follower.bodies.remove(conn).is_some(),
         };
-        if !is_expected || self.call(out, |protocol, out| protocol.on_body(out, conn, tag, body)).is_none() {
-            out.outbox().respond(conn, P::unavailable(STANDBY));
+        if !is_expected || self.call_if_running(out, |protocol, out| protocol.on_body(out, conn, tag, body)).is_none() {
+            out.outbox().respond(conn, P::unavailable_response(STANDBY));
         }
     }
 
     fn on_message(&mut self, out: LeasedPost<'_, P>, conn: ConnId, message: Message<'_>) -> Flow {
         // If the term has just ended, this iteration's `on_turn` closes the connection.
-        self.call(out, |protocol, out| protocol.on_message(out, conn, message)).unwrap_or(Flow::Continue)
+        self.call_if_running(out, |protocol, out| protocol.on_message(out, conn, message)).unwrap_or(Flow::Continue)
     }
 
-    fn on_mail(&mut self, out: LeasedPost<'_, P>, from: CoreId, TermMail { term, mail }: Self::Mail) {
+    fn on_mail(&mut self, out: LeasedPost<'_, P>, from: CoreId, LeaseTermMail { term, mail }: Self::Mail) {
         if let (Self::WhileActive(follower), Some(term)) = (&mut *self, term)
-            && follower.active(out.out().now()).is_none_or(|offer| offer.term.id() != term)
+            && follower.active_term(out.out().now()).is_none_or(|offer| offer.term.id() != term)
         {
             return;
         }
-        self.call(out, |protocol, out| protocol.on_mail(out, from, mail));
+        self.call_if_running(out, |protocol, out| protocol.on_mail(out, from, mail));
     }
 
     fn on_turn(&mut self, out: LeasedPost<'_, P>) -> Work {
-        let work = self.call(out, P::on_turn);
+        let work = self.call_if_running(out, P::on_turn);
         if let (Self::WhileActive(follower), None) = (self, work) {
             follower.end_lapsed_term(out.outbox());
         }
@@ -348,7 +348,7 @@ impl<P: Leasable> Protocol for Leased<P> {
     }
 
     fn on_drain(&mut self, out: LeasedPost<'_, P>) {
-        let is_running = self.call(out, P::on_drain).is_some();
+        let is_running = self.call_if_running(out, P::on_drain).is_some();
         if let Self::WhileActive(follower) = self {
             follower.is_draining = true;
             // A term that is still loading must not start during the shutdown.
@@ -357,7 +357,7 @@ impl<P: Leasable> Protocol for Leased<P> {
     }
 
     fn on_goodbye(&mut self, out: LeasedPost<'_, P>) -> Work {
-        let work = self.call(out, P::on_goodbye).unwrap_or(Work::Idle);
+        let work = self.call_if_running(out, P::on_goodbye).unwrap_or(Work::Idle);
         if let (Self::WhileActive(follower), Work::Idle) = (self, work) {
             follower.end_lapsed_term(out.outbox());
             // The lease can be released while the other protocols are still closing their connections.
@@ -370,41 +370,41 @@ impl<P: Leasable> Protocol for Leased<P> {
         if let Self::WhileActive(follower) = self {
             follower.bodies.remove(conn);
         }
-        self.call(out, |protocol, out| protocol.on_closing(out, conn));
+        self.call_if_running(out, |protocol, out| protocol.on_closing(out, conn));
     }
 
     fn on_gone(&mut self, out: LeasedPost<'_, P>, conn: ConnId, ending: Ending) {
-        self.call(out, |protocol, out| protocol.on_gone(out, conn, ending));
+        self.call_if_running(out, |protocol, out| protocol.on_gone(out, conn, ending));
     }
 
     fn on_move_out(&mut self, out: LeasedPost<'_, P>, conn: ConnId) -> MovedState {
         let mut state: MovedState = Box::new(());
-        self.call(out, |protocol, out| state = protocol.on_move_out(out, conn));
+        self.call_if_running(out, |protocol, out| state = protocol.on_move_out(out, conn));
         state
     }
 
     fn on_move_in(&mut self, out: LeasedPost<'_, P>, conn: ConnId, state: MovedState) {
-        self.call(out, |protocol, out| protocol.on_move_in(out, conn, state));
+        self.call_if_running(out, |protocol, out| protocol.on_move_in(out, conn, state));
     }
 
     fn on_drained(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
-        self.call(out, |protocol, out| protocol.on_drained(out, conn));
+        self.call_if_running(out, |protocol, out| protocol.on_drained(out, conn));
     }
 
     fn on_overflow(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
-        self.call(out, |protocol, out| protocol.on_overflow(out, conn));
+        self.call_if_running(out, |protocol, out| protocol.on_overflow(out, conn));
     }
 
     fn on_alarm(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
-        self.call(out, |protocol, out| protocol.on_alarm(out, conn));
+        self.call_if_running(out, |protocol, out| protocol.on_alarm(out, conn));
     }
 
     fn on_token_lapse(&mut self, out: LeasedPost<'_, P>, conn: ConnId, lapse: TokenLapse) {
-        self.call(out, |protocol, out| protocol.on_token_lapse(out, conn, lapse));
+        self.call_if_running(out, |protocol, out| protocol.on_token_lapse(out, conn, lapse));
     }
 
     fn dismiss(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
-        self.call(out, |protocol, out| protocol.dismiss(out, conn));
+        self.call_if_running(out, |protocol, out| protocol.dismiss(out, conn));
     }
 
     fn health(&self, members: &mut ObjectWriter) {
@@ -427,7 +427,7 @@ impl<P: Leasable> Protocol for Leased<P> {
         self.protocol().is_some_and(|protocol| protocol.hears_late(input))
     }
 
-    fn who(&self, conn: ConnId) -> Who {
+    fn who(&self, conn: ConnId) -> ClientIdentity {
         self.protocol().map(|protocol| protocol.who(conn)).unwrap_or_default()
     }
 
@@ -441,5 +441,5 @@ impl<P: Leasable> Protocol for Leased<P> {
         }
     }
 
-    super::released::unused_methods!();
+    super::legacy_adapters::unused_methods!();
 }

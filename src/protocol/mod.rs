@@ -10,18 +10,18 @@
 //! | [`refusal`] | The default format of error responses |
 //! | [`shares`] | Assigning output buffers and a backpressure group to each protocol |
 //! | [`binding`] | Opening an SSE stream, and framing a message for SSE or WebSocket |
-//! | [`run_group`] | Batching events so that each connection's write queue is updated once per event loop iteration |
+//! | [`broadcast_group`] | Batching events so that each connection's write queue is updated once per event loop iteration |
 //! | [`paging`] | Replaying past events in batches as fast as a client reads, then switching to live delivery |
-//! | [`by_conn`] | A map from connections to values |
+//! | [`conn_map`] | A map from connections to values |
 //! | [`body`] | Checking the headers of a publish request, and splitting its body into events |
 //! | [`owners`] | Choosing the core that owns a session or account |
 //! | [`barrier`] | Waiting until other cores have acknowledged all work sent to them |
-//! | [`gather`] | Collecting parts of a response from every core |
-//! | [`inflow`] | Queueing inter-core messages that the current event loop iteration has no time to process |
+//! | [`scatter_gather`] | Collecting parts of a response from every core |
+//! | [`inbound_queue`] | Queueing inter-core messages that the current event loop iteration has no time to process |
 //! | [`leased`] | Running a protocol only while the relay holds a lease |
 //! | [`principal`] | The grants of a scoped token |
 //! | [`moment`] | One reading of both clocks |
-//! | [`released`] | Adapters for released items that the server does not use |
+//! | [`legacy_adapters`] | Adapters for released items that the server does not use |
 //!
 //! # Adding a protocol
 //!
@@ -34,7 +34,7 @@
 //!    `ops/metrics/features.rs`, and their patterns to `ROUTE_LABELS` in `gateway/routes.rs`.
 //!
 //! For examples, see `simulation/notes` (SSE and request bodies), `simulation/chat` (WebSocket) and
-//! `tests/engine/three/protocols.rs` (two protocols in one process).
+//! `tests/engine/three_protocols/protocols.rs` (two protocols in one process).
 //!
 //! The following sections give the rules for a protocol. Most rules end with the name of the test (`file::name`) or the
 //! text of the debug assertion that checks the rule.
@@ -45,31 +45,31 @@
 //!   pauses a WebSocket ([`Flow::Park`]), the engine holds back that connection's input until the protocol responds or
 //!   resumes. Input that is held back waits in the kernel and in a size-limited buffer.
 //!   `engine/http::pipelined_requests_are_answered_in_order_on_one_connection`,
-//!   `engine/websocket::a_parked_connection_goes_on_where_it_stopped`.
+//!   `engine/websocket::parked_connection_resumes_where_it_stopped`.
 //! - A protocol can pause only WebSockets. An HTTP connection is already paused until its request is answered.
 //! - If a callback calls [`Outbox::resume`] and then asks to pause the same connection ([`Flow::Park`]), the connection
-//!   is not paused. `engine/traps::a_resume_before_the_park_cancels_it`.
+//!   is not paused. `engine/traps::resume_called_before_parking_cancels_the_park`.
 //! - Answer each request exactly once, either through the return value of `on_request` or later with
 //!   [`Outbox::respond`], [`Outbox::open_event_stream`] or [`Outbox::upgrade`]. An unanswered request keeps its
 //!   connection open until shutdown. "a request must be answered exactly once",
 //!   "a quiescent service has an unanswered request",
-//!   `engine/traps::an_answer_that_never_comes_is_found_when_the_service_is_quiescent`.
+//!   `engine/traps::unanswered_request_of_a_quiescent_service_panics_during_the_drain`.
 //! - When a request's headers arrive, the engine gets its CORS headers and metric label from [`Service::terms`]. The
 //!   engine adds the CORS headers to every response and counts every response, so protocols must do neither.
-//!   `engine/http::the_terms_of_a_request_hold_for_whatever_answers_it`.
+//!   `engine/http::per_request_headers_and_metric_label_apply_to_every_kind_of_response`.
 //! - When the engine rejects a request, it calls [`Service::refusal`] to build the error response. The engine passes
 //!   the connection's id to `refusal` only if the service has already seen the request.
-//!   `engine/http::a_refusal_names_the_connection_whose_request_the_service_has_heard`.
+//!   `engine/http::rejection_includes_the_connection_id_only_if_the_service_saw_the_request`.
 //! - The engine adds framing headers, such as `Content-Length`, to a response. The protocol must set `Content-Type`
 //!   itself.
 //! - [`Outbox::respond`] does nothing on a closing connection. A client that has only shut down its sending side still
-//!   receives its whole response or stream. `sse::a_client_that_ended_its_side_and_then_left_is_forgotten`.
+//!   receives its whole response or stream. `sse::half_closed_client_is_cleaned_up_after_it_disconnects`.
 //! - To start an SSE stream at once, call [`Outbox::open_event_stream`] from [`Service::on_request`] and return
 //!   [`Verdict::Later`]. The protocol can queue events as soon as the stream is opened. The engine adds HTTP chunk
 //!   framing to a stream's first message, heartbeat and last message, so pass those without framing.
 //! - A protocol can accept a WebSocket immediately ([`Verdict::Upgrade`]) or later ([`Outbox::upgrade`]). Any bytes
 //!   that the client sent after its upgrade request become the WebSocket's first input.
-//!   `engine/websocket::frames_behind_the_head_are_the_first_input_though_the_upgrade_is_decided_later`.
+//!   `engine/websocket::frames_sent_with_the_upgrade_request_are_processed_even_if_it_is_deferred`.
 //! - A protocol configures its WebSockets with one [`WebSocketRules`] value per core. The rules set the size limits,
 //!   the idle timeout, and whether slow clients cause backpressure.
 //! - The engine allocates a separate buffer for a WebSocket message that arrives in several pieces. Call
@@ -82,11 +82,11 @@
 //!   `binding::every_framing_writes_a_whole_message_and_only_sse_has_id_and_kind`.
 //! - Queue only whole WebSocket frames or whole SSE messages, so that the engine can discard a slow client's queue
 //!   without splitting a message. Messages are sent in the order in which they were queued, each completely or not at
-//!   all. `write_queue::a_cut_leaves_whole_messages_only`,
-//!   `engine/websocket::a_websocket_that_is_cut_ends_with_whole_frames`.
+//!   all. `write_queue::truncation_leaves_only_whole_messages`,
+//!   `engine/websocket::disconnected_slow_websocket_receives_only_whole_frames`.
 //! - To send the same bytes to many connections, store them once with [`Outbox::write_run`] and queue the returned
 //!   reference for each connection. A reference to stored bytes is valid only during the current event loop iteration;
-//!   queueing it later returns [`Pushed::Stale`]. `engine/traps::a_run_kept_past_its_turn_is_not_queued`.
+//!   queueing it later returns [`Pushed::Stale`]. `engine/traps::run_from_an_earlier_iteration_is_rejected_as_stale`.
 //! - A core has several output buffers ([`Lane`]), and a write queue merges references to adjacent bytes into one
 //!   entry. Use a separate output buffer for each group of consumers, so that one group's events are stored next to
 //!   each other.
@@ -100,10 +100,10 @@
 //!   with the largest and most stalled queue. If the protocol does not disconnect that client, the engine does so
 //!   without a closing message.
 //! - [`Outbox::push_text`] and [`Outbox::write_text_run`] add the WebSocket frame header themselves, which saves
-//!   copying the text. `engine/websocket::a_text_of_any_length_is_one_frame`.
+//!   copying the text. `engine/websocket::text_of_any_length_is_sent_as_one_frame`.
 //! - Queueing data before the SSE stream or WebSocket is open returns [`Pushed::NotOpen`]. If a callback accepts a
 //!   WebSocket by returning [`Verdict::Upgrade`], the WebSocket is not yet open during that callback.
-//!   `engine/traps::a_push_before_there_is_a_stream_says_so`.
+//!   `engine/traps::push_before_the_stream_opens_returns_not_open`.
 //! - [`Outbox::push_always`] ignores the write queue's size limit, so the protocol must limit such data itself.
 //! - [`Outbox::queued_bytes`] includes the engine's own output, such as headers, pongs and heartbeats. To count only
 //!   the protocol's data, iterate over the queue with [`Outbox::unsent`] and skip the engine's entries, whose `mark`
@@ -113,25 +113,25 @@
 //!
 //! - A protocol declares its paths ([`Protocol::paths`]) and the authentication for each method ([`routes::Auth`]). The
 //!   gateway passes a protocol only authorized requests for its own paths. The protocol must percent-decode path
-//!   parameters, such as an id, itself. `engine/three::a_path_says_who_may_ask`.
+//!   parameters, such as an id, itself. `engine/three::each_route_enforces_its_own_access_rule`.
 //! - All callbacks for a connection go to the protocol that handled its latest request. The next request on a
 //!   keep-alive connection may go to another protocol, so keep no state for an HTTP connection after responding. If a
 //!   connection's last request was for the gateway itself, such as `/healthz`, no protocol is notified when the
-//!   connection closes. `engine/three::each_protocol_hears_its_own_connections_only`,
-//!   `engine/three::a_kept_connection_belongs_to_the_protocol_it_asked_last`.
+//!   connection closes. `engine/three::each_protocol_gets_callbacks_only_for_its_own_connections`,
+//!   `engine/three::keep_alive_connection_belongs_to_the_protocol_of_its_last_request`.
 //! - Once a request has been routed to a protocol, all error responses use that protocol's format
 //!   ([`Protocol::refusal`]). Errors that occur before routing use the gateway's format.
-//!   `engine/three::what_the_engine_refuses_has_the_form_of_its_protocol_and_the_fields_of_its_request`.
+//!   `engine/three::engine_rejection_uses_the_protocols_error_format_and_the_requests_cors_headers`.
 //! - All protocols share one event loop, so a protocol that always has work keeps the core from sleeping. A protocol
 //!   that never finishes its pending requests makes the graceful shutdown time out for all protocols.
-//!   `engine/three::a_drain_ends_all_three`.
+//!   `engine/three::drain_closes_the_connections_of_all_three_protocols`.
 //! - Each protocol has its own backpressure group, so its slow consumers and unprocessed messages pause only its own
 //!   publishers. A protocol passes its group when it opens a connection ([`EventStreamOpen`], [`WebSocketUpgrade`]),
 //!   accepts events ([`Outbox::admits`], [`Outbox::admitted`]) or sends a message to another core ([`Mail::group`]).
 //!   `shares::lane_outside_the_share_panics`,
 //!   `engine/pacing::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
-//!   `engine/pacing::a_slow_reader_that_slows_nobody_is_cut_and_no_publisher_waits`,
-//!   `engine/pacing::who_waits_for_room_is_woken_by_who_makes_it_and_no_core_looks_meanwhile`.
+//!   `engine/pacing::slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits`,
+//!   `engine/pacing::paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed`.
 //!
 //! # Order of callbacks
 //!
@@ -151,19 +151,19 @@
 //! - After any callback except [`Service::on_goodbye`], the engine calls `on_turn` before it sleeps. For callbacks that
 //!   come after the socket writes (steps 6 and 7), `on_turn` is called only in the next iteration. A callback that
 //!   comes after the socket writes must queue its output itself, because references to stored bytes expire at the end
-//!   of the iteration. `engine/traps::an_overflow_is_followed_by_a_turn_without_sleeping`.
+//!   of the iteration. `engine/traps::core_runs_another_iteration_without_sleeping_after_an_overflow`.
 //! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_turn`, and
 //!   the engine calls `on_turn` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow callbacks.
 //! - Do not poll while waiting for backpressure to end: return [`Work::Idle`], and check [`Outbox::admits`] or
 //!   [`Post::ingest_room`] again in the next `on_turn`. After a check has reported backpressure, the engine wakes the
 //!   core when the backpressure may have eased.
-//!   `engine/pacing::who_waits_for_a_consumer_that_stalls_goes_on_in_time_and_no_core_looks_meanwhile`.
+//!   `engine/pacing::publisher_paused_by_a_stalled_consumer_resumes_without_polling`.
 //! - For a timer that does not belong to a connection, return the timer's deadline from [`Service::next_deadline`]. The
 //!   engine calls `on_turn` at a protocol's deadline, never early and at most one timer tick late.
-//!   `engine/deadlines::a_deadline_without_a_connection_wakes_an_idle_core_for_itself_alone`.
+//!   `engine/deadlines::service_deadline_wakes_an_idle_core_once_and_on_time`.
 //! - After a configuration reload, the engine calls [`Protocol::on_reload`] at the start of an iteration, so that the
 //!   protocol can update its cached limits. Operations in flight keep the old limits.
-//!   `reload::each_bound_holds_from_the_reload_on`.
+//!   `reload::each_limit_takes_effect_on_reload`.
 //!
 //! # Messages between cores
 //!
@@ -178,7 +178,7 @@
 //!   [`Post::ingest_room`] allow it. `admits` reports backpressure when consumers are slow, or when other cores have
 //!   many events left to deliver. There are three levels of backpressure: all publishers may continue
 //!   ([`Admits::Everything`]), only low-volume publishers may continue ([`Admits::Little`]), or all must wait
-//!   ([`Admits::Nothing`]). `pace::light_publishers_are_paused_later_than_heavy_ones`.
+//!   ([`Admits::Nothing`]). `group_backpressure::light_publishers_are_paused_later_than_heavy_ones`.
 //! - Report the size of accepted events once, with [`Outbox::admitted`], when you send them to the core that owns their
 //!   session. The engine uses the reported sizes to limit the publishing rate while consumers are behind.
 //! - A protocol cannot refuse a message from another core. If a protocol queues messages to process later, it must
@@ -201,10 +201,10 @@
 //!   thread's messages have the sender [`CoreId::OUTSIDE`], and the same ordering and size limits as messages between
 //!   cores. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
 //!   panic in one of them ends the process.
-//!   `engine/posts::letters_of_another_thread_arrive_in_order_and_wait_where_there_is_no_room`.
+//!   `engine/posts::mail_from_another_thread_arrives_in_order_and_respects_backpressure`.
 //! - A graceful shutdown does not wait for background threads, and messages that are still queued when a core exits are
 //!   lost. To delay shutdown until a background thread replies, return false from [`Service::is_quiescent`] while the
-//!   reply is outstanding. `engine/posts::who_waits_for_room_of_a_core_waits_no_longer_than_it_lives`.
+//!   reply is outstanding. `engine/posts::backpressure_from_a_core_ends_when_it_exits`.
 //! - The engine asks for a message's size ([`Mail::weight`]) only once, when the message is sent.
 //!   `mailbox::depth_uses_the_weight_at_sending`.
 //!
@@ -214,7 +214,7 @@
 //!   ([`Outbox::move_connection`]). No message between cores may refer to the connection at that time, because its
 //!   [`ConnId`] changes.
 //! - The engine may refuse, or cancel a move that it has accepted. Either way the protocol gets the input once more,
-//!   and a connection is never moved twice. `affinity::every_kind_of_client_moves_once_and_loses_nothing`.
+//!   and a connection is never moved twice. `affinity::every_kind_of_client_changes_core_once_and_loses_nothing`.
 //! - A protocol that asks for moves must implement [`Protocol::on_move_out`] and [`Protocol::on_move_in`].
 //!
 //! # Closing a connection
@@ -222,19 +222,19 @@
 //! - A connection closes in two stages. In the first stage (*finishing*), the engine writes the data that is already
 //!   queued, refuses new data with [`Pushed::Gone`] and discards input. In the second stage (*lingering*), the engine
 //!   waits for the client to close its side. Each stage of closing times out within seconds unless the client keeps
-//!   reading. A WebSocket starts closing with its close frame. `engine/websocket::our_close_waits_for_the_peers`.
+//!   reading. A WebSocket starts closing with its close frame. `engine/websocket::server_close_waits_for_the_peers_close_frame`.
 //! - The engine calls [`Service::on_closing`] exactly once, within one event loop iteration after a connection starts
 //!   to close, and always before `on_gone`. A connection starts to close on a close frame, a forced disconnect, an
 //!   error, a 413 or 408 response, or a shutdown. If the protocol closes a connection itself, with
 //!   [`Outbox::end_event_stream`] or [`Outbox::cut`], `on_closing` is called only after that call has returned.
-//!   `engine/endings::every_connection_that_asked_is_told_of_twice_and_no_request_for_itself`.
+//!   `engine/endings::service_gets_on_closing_and_on_gone_once_per_connection_not_per_request`.
 //! - The engine calls [`Service::on_gone`] when a connection is fully closed. `on_gone` is called once for each
 //!   connection that made at least one request. Calls with the [`ConnId`] of a closed connection do nothing.
-//!   `engine/http::a_client_that_vanishes_leaves_nothing_behind`.
+//!   `engine/http::abruptly_closed_connections_are_all_removed`.
 //! - Each connection has one timer, which the protocol sets with [`Outbox::arm`]. A closing connection's timer is
 //!   cancelled and cannot be set again, so do any cleanup in `on_gone` instead of in a timer.
 //! - A connection's timer never fires early. A timer fires up to one timer tick late, or later if its connection has
-//!   pending I/O. `timer_wheel::never_early_and_less_than_a_tick_late`.
+//!   pending I/O. `timer_wheel::timers_expire_never_early_and_less_than_a_tick_late`.
 //! - Postponing a timer is cheap, because the engine moves its entry in the timer wheel only when the old deadline
 //!   arrives. Cancelling a timer ([`Outbox::disarm`]) does not free its entry until the old deadline either. Prefer
 //!   postponing one timer to setting and cancelling a timer for each operation.
@@ -246,12 +246,12 @@
 //! - The engine announces a graceful shutdown (*drain*) by calling [`Service::on_drain`]. During a shutdown, a protocol
 //!   receives no new requests or WebSocket messages. A protocol still receives the bodies of requests that it has
 //!   already accepted, and all other callbacks.
-//!   `engine/drain::a_body_in_flight_comes_to_its_end_and_a_new_request_is_refused`.
+//!   `engine/drain::drain_completes_an_upload_in_flight_and_rejects_a_new_request`.
 //! - [`Limits::drain_work_time`] can give protocols a grace period to finish their work before the port closes. During
 //!   the grace period, a protocol still receives the new input that it selects with [`Protocol::hears_late`]. When the
 //!   grace period ends, the shutdown timeout starts, and protocols must stop waiting for client input.
-//!   `engine/drain::what_is_heard_late_is_answered_while_work_is_in_progress_and_all_else_is_refused`,
-//!   `engine/drain::work_has_its_time_and_the_drain_its_own_behind_it`.
+//!   `engine/drain::drain_with_pending_work_serves_only_input_that_the_service_allows`,
+//!   `engine/drain::drain_timeout_starts_after_the_timeout_for_pending_work`.
 //! - The engine itself delays shutdown while a request body is arriving. Once a protocol has received a body in
 //!   [`Service::on_body`], it must delay shutdown by returning false from [`Service::is_quiescent`] until it has
 //!   responded. A shutdown does not close connections that are waiting for a response.
@@ -336,18 +336,19 @@
 pub(crate) mod barrier;
 pub(crate) mod binding;
 pub(crate) mod body;
-pub(crate) mod by_conn;
-pub(crate) mod gather;
-pub(crate) mod inflow;
+pub(crate) mod broadcast_group;
+mod compat;
+pub(crate) mod conn_map;
+pub(crate) mod inbound_queue;
 pub(crate) mod leased;
+pub(crate) mod legacy_adapters;
 pub mod moment;
 pub(crate) mod owners;
 pub(crate) mod paging;
 pub mod principal;
 pub mod refusal;
-pub(crate) mod released;
 pub mod routes;
-pub(crate) mod run_group;
+pub(crate) mod scatter_gather;
 pub mod shares;
 #[cfg(test)]
 pub(crate) mod simulation;
@@ -359,8 +360,8 @@ use crate::engine::service::Service;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, MovedState, Post, Response, Verdict,
-    WebSocketClose, Who, Work,
+    ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState, Post,
+    Response, Verdict, WebSocketClose, Work,
 };
 use crate::limits::Limits;
 use crate::wire::http1::RequestHead;
@@ -411,12 +412,12 @@ pub trait Protocol {
 
     /// Builds the response for an [`AccessRefusal`] in the protocol's error format.
     fn access_refusal(&self, refused: AccessRefusal) -> Response {
-        refusal::access_response(refused)
+        refusal::access_denied_response(refused)
     }
 
     /// Ends a stream or WebSocket whose scoped token is no longer valid, and tells the client why.
     fn on_token_lapse(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, lapse: TokenLapse) {
-        lapse.close(out.outbox(), conn);
+        lapse.close_connection(out.outbox(), conn);
     }
 
     /// Builds the error response for a refused request, in the protocol's format.
@@ -489,8 +490,8 @@ pub trait Protocol {
         false
     }
     /// Returns the client's identity for the log and the admin API ([`Service::who`]).
-    fn who(&self, _conn: ConnId) -> Who {
-        Who::default()
+    fn who(&self, _conn: ConnId) -> ClientIdentity {
+        ClientIdentity::default()
     }
     /// Returns whether all accepted work has been answered ([`Service::is_quiescent`]).
     fn is_quiescent(&self) -> bool;
@@ -503,7 +504,7 @@ pub trait Protocol {
     /// Sends closing messages at the end of a shutdown ([`Service::on_goodbye`]).
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 
-    released::unused_methods!();
+    legacy_adapters::unused_methods!();
 }
 
 /// A routed HTTP request.
@@ -529,7 +530,7 @@ pub enum Refused {
     /// 403: the route requires a token, but none is configured.
     Forbidden,
     /// An error that the engine detected while waiting for the body or reading it.
-    Fault(HttpFault),
+    Fault(HttpError),
 }
 
 /// Why a scoped token or a per-client limit stops a request.

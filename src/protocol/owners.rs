@@ -54,12 +54,12 @@ impl Owners {
         if self.cores == 1 {
             return CoreId(0);
         }
-        self.home_of(name).core
+        self.session_home(name).core
     }
 
     /// Returns the owner of a name, with a short key for the name.
     #[inline]
-    pub(crate) fn home_of(&self, name: impl AsRef<[u8]>) -> SessionHome {
+    pub(crate) fn session_home(&self, name: impl AsRef<[u8]>) -> SessionHome {
         let mut hasher = SipHasher13::new_with_keys(self.keys.0, self.keys.1);
         hasher.write(name.as_ref());
         let hash = hasher.finish();
@@ -68,7 +68,7 @@ impl Owners {
     }
 
     /// Groups names by their owners, and leaves out the cores that own none.
-    pub(crate) fn group<N: AsRef<str>>(&self, names: impl IntoIterator<Item = N>) -> Vec<(CoreId, Vec<N>)> {
+    pub(crate) fn group_by_owner<N: AsRef<str>>(&self, names: impl IntoIterator<Item = N>) -> Vec<(CoreId, Vec<N>)> {
         let mut groups: Vec<_> = self.every_core().map(|core| (core, Vec::new())).collect();
         for name in names {
             groups[usize::from(self.owner_of(name.as_ref()).0)].1.push(name);
@@ -103,7 +103,7 @@ impl CoreMask {
     }
 
     #[must_use]
-    pub const fn of(core: CoreId) -> Self {
+    pub const fn single(core: CoreId) -> Self {
         Self(1 << core.0)
     }
 
@@ -155,26 +155,26 @@ impl CoreMask {
 
 impl FromIterator<CoreId> for CoreMask {
     fn from_iter<I: IntoIterator<Item = CoreId>>(cores: I) -> Self {
-        cores.into_iter().fold(Self::NONE, |mask, core| mask.union(Self::of(core)))
+        cores.into_iter().fold(Self::NONE, |mask, core| mask.union(Self::single(core)))
     }
 }
 
 /// A number for each core of a set. Its size depends on the set, not on how many cores the process has.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CoreNumbers {
+pub(crate) struct PerCoreNumbers {
     cores: CoreMask,
     /// In ascending order of cores.
     numbers: Box<[u64]>,
 }
 
-impl CoreNumbers {
+impl PerCoreNumbers {
     pub(crate) fn new(cores: CoreMask, initial: u64) -> Self {
         Self { cores, numbers: vec![initial; cores.len()].into() }
     }
 
     /// Returns the heap size in bytes for a set of `cores` cores.
     pub(crate) const fn footprint(cores: usize) -> usize {
-        footprint::allocation(cores * size_of::<u64>())
+        footprint::allocation_bytes(cores * size_of::<u64>())
     }
 
     pub(crate) fn cores(&self) -> CoreMask {
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_need_not_be_text() {
+    fn non_utf8_names_have_an_owner() {
         let owners = Owners::with_keys(64, (1, 2));
         assert_eq!(owners.owner_of(*b"a name"), owners.owner_of("a name"));
         assert_ne!(owners.owner_of([0xff; 16]), owners.owner_of([0xfe; 16]));
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn core_numbers_exist_only_for_the_cores_of_their_set() {
-        let mut numbers = CoreNumbers::new([0, 5, 63].map(CoreId).into_iter().collect(), 9);
+        let mut numbers = PerCoreNumbers::new([0, 5, 63].map(CoreId).into_iter().collect(), 9);
         for (core, number) in [(63, 3), (4, 1), (0, 7)] {
             numbers.set(CoreId(core), number);
         }
@@ -282,8 +282,8 @@ mod tests {
     }
 
     #[test]
-    fn a_mask_is_a_set_of_cores() {
-        let mut mask = CoreMask::of(CoreId(63));
+    fn core_mask_supports_set_operations() {
+        let mut mask = CoreMask::single(CoreId(63));
         mask.insert(CoreId(0));
         mask.insert(CoreId(5));
         mask.insert(CoreId(5));

@@ -50,8 +50,8 @@ impl<C> Paging<C> {
         self.cores.push_front((core, Some(progress)));
     }
 
-    /// Returns whether [`Paging::go_on`] would request a page.
-    pub(crate) fn is_due(&self) -> bool {
+    /// Returns whether [`Paging::next_step`] would request a page.
+    pub(crate) fn can_request_page(&self) -> bool {
         !self.awaits_drain && self.cores.front().is_some_and(|(_, progress)| progress.is_some())
     }
 
@@ -67,14 +67,14 @@ impl<C> Paging<C> {
     }
 
     /// Returns whether every core has been read to the end.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.cores.is_empty()
     }
 
     /// Returns the heap size in bytes of a replay from `cores` cores.
     #[must_use]
     pub const fn footprint(cores: usize) -> usize {
-        footprint::allocation(cores * size_of::<(CoreId, Option<C>)>())
+        footprint::allocation_bytes(cores * size_of::<(CoreId, Option<C>)>())
     }
 
     /// Returns a core's progress, unless the core is finished or its page is outstanding.
@@ -83,7 +83,7 @@ impl<C> Paging<C> {
     }
 
     /// Returns the next step. After [`PageStep::Ask`], the page counts as outstanding.
-    pub fn go_on(&mut self) -> PageStep<C> {
+    pub fn next_step(&mut self) -> PageStep<C> {
         if self.awaits_drain {
             return PageStep::Wait;
         }
@@ -95,7 +95,7 @@ impl<C> Paging<C> {
 
     /// Records that the outstanding page has arrived and has been queued for the client.
     ///
-    /// Returns true if its core has more pages, which must wait for [`Paging::drained`]. Otherwise that core is live,
+    /// Returns true if its core has more pages, which must wait for [`Paging::on_queue_drained`]. Otherwise that core is live,
     /// and the replay moves to the next core.
     pub fn on_page(&mut self, next: Option<C>) -> bool {
         let Some((_, progress)) = self.cores.front_mut() else { return false };
@@ -109,7 +109,7 @@ impl<C> Paging<C> {
     }
 
     /// Records that the write queue has emptied. Returns whether the replay was waiting for that.
-    pub fn drained(&mut self) -> bool {
+    pub fn on_queue_drained(&mut self) -> bool {
         std::mem::take(&mut self.awaits_drain)
     }
 }
@@ -124,30 +124,30 @@ mod tests {
     #[test]
     fn cores_are_read_one_after_the_other_each_to_its_end() {
         let mut paging = Paging::new([(ONE, 'a'), (TWO, 'x')]);
-        assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'a'));
-        assert!(paging.on_page(Some('b')) && paging.drained());
-        assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'b'));
+        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'a'));
+        assert!(paging.on_page(Some('b')) && paging.on_queue_drained());
+        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'b'));
         assert!(!paging.on_page(None), "a core should be live after its last page");
-        assert_eq!(paging.go_on(), PageStep::Ask(TWO, 'x'), "the next core should be asked at once");
+        assert_eq!(paging.next_step(), PageStep::Ask(TWO, 'x'), "the next core should be asked at once");
         assert!(!paging.on_page(None));
-        assert_eq!((paging.go_on(), paging.go_on()), (PageStep::Over, PageStep::Over));
+        assert_eq!((paging.next_step(), paging.next_step()), (PageStep::Over, PageStep::Over));
     }
 
     #[test]
     fn next_page_waits_for_the_previous_page_and_an_empty_queue() {
         let mut paging = Paging::new([(ONE, 'a')]);
-        assert!(!paging.drained(), "the replay was not waiting for an empty queue");
-        assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'a'));
-        assert_eq!(paging.go_on(), PageStep::Wait, "a page is still outstanding");
-        assert!(!paging.drained(), "the page has not been queued yet");
+        assert!(!paging.on_queue_drained(), "the replay was not waiting for an empty queue");
+        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'a'));
+        assert_eq!(paging.next_step(), PageStep::Wait, "a page is still outstanding");
+        assert!(!paging.on_queue_drained(), "the page has not been queued yet");
         assert!(paging.on_page(Some('b')));
         assert_eq!(
-            (paging.go_on(), paging.go_on()),
+            (paging.next_step(), paging.next_step()),
             (PageStep::Wait, PageStep::Wait),
             "the page is still in the write queue"
         );
-        assert!(paging.drained() && !paging.drained());
-        assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'b'));
+        assert!(paging.on_queue_drained() && !paging.on_queue_drained());
+        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'b'));
     }
 
     #[test]
@@ -155,15 +155,15 @@ mod tests {
         let mut paging = Paging::new([(ONE, 'a'), (TWO, 'x')]);
         *paging.progress_mut(TWO).unwrap() = 'y';
         *paging.progress_mut(ONE).unwrap() = 'b';
-        assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'b'));
+        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'b'));
         assert_eq!(paging.progress_mut(ONE), None);
         paging.on_page(Some('c'));
         assert_eq!(paging.progress_mut(ONE), Some(&mut 'c'));
-        paging.drained();
-        assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'c'));
+        paging.on_queue_drained();
+        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'c'));
         paging.on_page(None);
         assert_eq!(paging.progress_mut(ONE), None);
-        assert_eq!(paging.go_on(), PageStep::Ask(TWO, 'y'));
+        assert_eq!(paging.next_step(), PageStep::Ask(TWO, 'y'));
     }
 
     #[test]

@@ -69,13 +69,13 @@ pub enum TokenLapse {
 
 impl TokenLapse {
     /// Ends a stream with a comment, or a WebSocket with a close frame, that gives the reason.
-    pub(crate) fn close(self, out: &mut dyn Outbox, conn: ConnId) {
-        out.end_event_stream(conn, format!(": {}\n\n", self.word()).as_bytes());
-        out.close_websocket(conn, WebSocketClose { code: CloseCode::POLICY_VIOLATION.value(), reason: self.word() });
+    pub(crate) fn close_connection(self, out: &mut dyn Outbox, conn: ConnId) {
+        out.end_event_stream(conn, format!(": {}\n\n", self.as_str()).as_bytes());
+        out.close_websocket(conn, WebSocketClose { code: CloseCode::POLICY_VIOLATION.value(), reason: self.as_str() });
     }
 
     /// Returns the reason that the client is sent.
-    pub(crate) const fn word(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Expired => "token-expired",
             Self::Revoked => "token-revoked",

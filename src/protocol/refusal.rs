@@ -6,10 +6,11 @@
 
 use std::borrow::Cow;
 
-use crate::engine::service::{HttpFault, Response};
+use crate::engine::service::{HttpError, Response};
 use crate::limits::HEADER_FIELDS_MAX;
+pub use crate::protocol::compat::refusal::*;
 use crate::protocol::{AccessRefusal, Refused};
-use crate::wire::http1::answer::{Fields, json_response};
+use crate::wire::http1::response_value::{Fields, json_response};
 use crate::wire::json::ObjectWriter;
 
 /// The `Retry-After` value, in seconds.
@@ -117,11 +118,11 @@ impl<C: WireCode> Refusal<C> {
     /// Builds the HTTP response, with the headers `fields` and the body `{"error":…,"detail":…,"line":…}`.
     #[must_use]
     pub fn response(&self, fields: Fields) -> Response {
-        self.response_with(fields, &[])
+        self.response_with_numbers(fields, &[])
     }
 
     /// Builds the HTTP response with additional numeric members, such as the limit that was exceeded.
-    pub(crate) fn response_with(&self, mut fields: Fields, figures: &[(&str, usize)]) -> Response {
+    pub(crate) fn response_with_numbers(&self, mut fields: Fields, figures: &[(&str, usize)]) -> Response {
         let (word, status) = self.code.row();
         if (word, status) == HttpCode::NotGranted.row() {
             fields.extend(INSUFFICIENT_SCOPE);
@@ -141,41 +142,41 @@ impl<C: WireCode> Refusal<C> {
 
 /// Builds the response for an error that the engine detected.
 #[must_use]
-pub fn fault_response(fault: HttpFault) -> Response {
+pub fn http_error_response(fault: HttpError) -> Response {
     let refusal = match fault {
-        HttpFault::Malformed(rule) => Refusal::new(HttpCode::BadRequest, rule),
-        HttpFault::Version => Refusal::new(HttpCode::VersionNotSupported, "unsupported HTTP version; use 1.1 or 1.0"),
-        HttpFault::UriTooLong => Refusal::new(HttpCode::UriTooLong, "AEP_HEAD_BYTES: the request line is too long"),
-        HttpFault::HeadTooLarge => {
+        HttpError::Malformed(rule) => Refusal::new(HttpCode::BadRequest, rule),
+        HttpError::Version => Refusal::new(HttpCode::VersionNotSupported, "unsupported HTTP version; use 1.1 or 1.0"),
+        HttpError::UriTooLong => Refusal::new(HttpCode::UriTooLong, "AEP_HEAD_BYTES: the request line is too long"),
+        HttpError::HeadTooLarge => {
             Refusal::new(HttpCode::HeadTooLarge, "AEP_HEAD_BYTES: the request headers are too large")
         }
-        HttpFault::TooManyFields => {
+        HttpError::TooManyFields => {
             Refusal::new(HttpCode::HeadTooLarge, format!("the request has more than {HEADER_FIELDS_MAX} header fields"))
         }
-        HttpFault::Expectation => {
+        HttpError::Expectation => {
             Refusal::new(HttpCode::ExpectationFailed, "expect: this header supports only 100-continue")
         }
-        HttpFault::BodyTooLarge(max) => Refusal::new(
+        HttpError::BodyTooLarge(max) => Refusal::new(
             HttpCode::PayloadTooLarge,
             format!("AEP_MAX_BODY: more than {max} bytes in one body; send smaller requests"),
         ),
-        HttpFault::Timeout => Refusal::new(HttpCode::Timeout, "timed out while receiving the request"),
-        HttpFault::Busy => Refusal::new(HttpCode::Busy, "AEP_MAX_CONNECTIONS: too many connections; retry later"),
-        HttpFault::NoRoom => {
+        HttpError::Timeout => Refusal::new(HttpCode::Timeout, "timed out while receiving the request"),
+        HttpError::Busy => Refusal::new(HttpCode::Busy, "AEP_MAX_CONNECTIONS: too many connections; retry later"),
+        HttpError::NoRoom => {
             Refusal::new(HttpCode::Busy, "AEP_RECEIVE_BYTES: too many large uploads are in progress; retry later")
         }
-        HttpFault::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down; retry later"),
+        HttpError::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down; retry later"),
     };
-    if let HttpFault::BodyTooLarge(max) = fault {
-        return refusal.response_with(Vec::new(), &[("max_bytes", max)]);
+    if let HttpError::BodyTooLarge(max) = fault {
+        return refusal.response_with_numbers(Vec::new(), &[("max_bytes", max)]);
     }
-    let later = matches!(fault, HttpFault::Busy | HttpFault::NoRoom | HttpFault::Draining);
-    refusal.response(if later { come_back_later() } else { Vec::new() })
+    let later = matches!(fault, HttpError::Busy | HttpError::NoRoom | HttpError::Draining);
+    refusal.response(if later { retry_after_header() } else { Vec::new() })
 }
 
 /// Builds the default response for a [`Refused`] request.
 #[must_use]
-pub fn refused_response(refused: Refused) -> Response {
+pub fn rejection_response(refused: Refused) -> Response {
     match refused {
         Refused::Method => {
             Refusal::new(HttpCode::MethodNotAllowed, "this path only supports the methods in the Allow header")
@@ -183,22 +184,22 @@ pub fn refused_response(refused: Refused) -> Response {
         }
         Refused::Unauthorized => json_response(401, Vec::new(), &b"{\"error\":\"unauthorized\"}"[..]),
         Refused::Forbidden => json_response(403, Vec::new(), &b"{\"error\":\"unauthorized\"}"[..]),
-        Refused::Fault(fault) => fault_response(fault),
+        Refused::Fault(fault) => http_error_response(fault),
     }
 }
 
 /// Returns the `Retry-After` header for a temporary refusal.
 #[must_use]
-pub fn come_back_later() -> Fields {
+pub fn retry_after_header() -> Fields {
     vec![("retry-after", Cow::Borrowed(RETRY_AFTER))]
 }
 
 /// Builds the default response for an [`AccessRefusal`].
-pub(crate) fn access_response(reason: AccessRefusal) -> Response {
+pub(crate) fn access_denied_response(reason: AccessRefusal) -> Response {
     match reason {
-        AccessRefusal::InvalidToken => refused_response(Refused::Unauthorized),
+        AccessRefusal::InvalidToken => rejection_response(Refused::Unauthorized),
         AccessRefusal::NotGranted(detail) => Refusal::new(HttpCode::NotGranted, detail).response(Vec::new()),
         AccessRefusal::OverLimit(detail) => Refusal::new(HttpCode::TooManyRequests, detail).response(Vec::new()),
-        AccessRefusal::Unverifiable(detail) => Refusal::new(HttpCode::Busy, detail).response(come_back_later()),
+        AccessRefusal::Unverifiable(detail) => Refusal::new(HttpCode::Busy, detail).response(retry_after_header()),
     }
 }

@@ -4,6 +4,7 @@
 //! `{}`, which the handler must percent-decode. The first matching row wins, so list `/a/b` before `/a/{}`.
 
 use crate::ops::metrics;
+pub use crate::protocol::compat::routes::*;
 
 /// A row of a route table, with endpoints of type `E`.
 #[derive(Debug)]
@@ -50,7 +51,7 @@ pub enum Route<E> {
 }
 
 /// Returns `None` if `path` does not match. Otherwise returns the variable segment, if the pattern has one.
-pub(crate) fn segment<'a>(pattern: &str, path: &'a str) -> Option<Option<&'a str>> {
+pub(crate) fn match_pattern<'a>(pattern: &str, path: &'a str) -> Option<Option<&'a str>> {
     // Most rows differ from the path within a few bytes, so compare before searching for `{}`.
     let same = pattern.bytes().zip(path.bytes()).take_while(|&(own, other)| own == other && own != b'{').count();
     let Some(after) = pattern.get(same..)?.strip_prefix("{}") else {
@@ -63,13 +64,13 @@ pub(crate) fn segment<'a>(pattern: &str, path: &'a str) -> Option<Option<&'a str
 impl<E: Copy> Path<E> {
     fn route(&self, method: &str) -> Route<E> {
         if method == "OPTIONS" {
-            return Route::Preflight(self.allow());
+            return Route::Preflight(self.allow_header());
         }
         let found = self.methods.iter().find(|(name, ..)| *name == method);
-        found.map_or_else(|| Route::NotAllowed(self.allow()), |&(_, auth, endpoint)| Route::To(auth, endpoint))
+        found.map_or_else(|| Route::NotAllowed(self.allow_header()), |&(_, auth, endpoint)| Route::To(auth, endpoint))
     }
 
-    fn allow(&self) -> String {
+    fn allow_header(&self) -> String {
         let served = self.methods.iter().map(|(name, ..)| *name);
         served.chain(std::iter::once("OPTIONS")).collect::<Vec<_>>().join(", ")
     }
@@ -78,18 +79,20 @@ impl<E: Copy> Path<E> {
 /// Looks up a path and a method. Returns `None` for an unknown path.
 #[must_use]
 pub fn find<'a, E: Copy>(paths: &'static [Path<E>], path: &'a str, method: &str) -> Option<Match<'a, E>> {
-    paths.iter().find_map(|known| Some(Match { segment: segment(known.pattern, path)?, route: known.route(method) }))
+    paths
+        .iter()
+        .find_map(|known| Some(Match { segment: match_pattern(known.pattern, path)?, route: known.route(method) }))
 }
 
 /// Returns a path's metric label, or `None` for an unknown path.
 #[must_use]
-pub fn label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<metrics::Endpoint> {
-    paths.iter().find(|known| segment(known.pattern, path).is_some()).map(|known| known.label)
+pub fn metric_label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<metrics::Endpoint> {
+    paths.iter().find(|known| match_pattern(known.pattern, path).is_some()).map(|known| known.label)
 }
 
 /// Copies a route table with another endpoint type, leaving out the routes for which `convert` returns `None`. The copy
 /// is never freed, so keep it in a `static`.
-pub(crate) fn convert<E: Copy, F>(paths: &[Path<E>], convert: impl Fn(E) -> Option<F>) -> Vec<Path<F>> {
+pub(crate) fn convert_endpoints<E: Copy, F>(paths: &[Path<E>], convert: impl Fn(E) -> Option<F>) -> Vec<Path<F>> {
     let rows = paths.iter().map(|&Path { pattern, label, methods }| {
         let methods = methods.iter().filter_map(|&(name, auth, endpoint)| Some((name, auth, convert(endpoint)?)));
         Path { pattern, label, methods: methods.collect::<Vec<_>>().leak() }
@@ -123,7 +126,7 @@ mod tests {
         Path { pattern: "/a/{}/c", label: metrics::Endpoint::Socket, methods: &[("POST", Auth::Own, 4)] },
     ];
 
-    fn to(path: &str, method: &str) -> Option<(Option<String>, Auth, u8)> {
+    fn resolve_route(path: &str, method: &str) -> Option<(Option<String>, Auth, u8)> {
         match find(PATHS, path, method)? {
             Match { segment, route: Route::To(auth, endpoint) } => Some((segment.map(str::to_owned), auth, endpoint)),
             _ => None,
@@ -132,23 +135,23 @@ mod tests {
 
     #[test]
     fn first_matching_route_wins() {
-        assert_eq!(to("/a/b", "GET"), Some((None, Auth::Open, 1)));
-        assert_eq!(to("/a/x", "GET"), Some((Some("x".to_owned()), Auth::Token, 2)));
-        assert_eq!(to("/a/x", "DELETE"), Some((Some("x".to_owned()), Auth::TokenOrForbidden, 3)));
-        assert_eq!(to("/a/b/c", "POST"), Some((Some("b".to_owned()), Auth::Own, 4)));
+        assert_eq!(resolve_route("/a/b", "GET"), Some((None, Auth::Open, 1)));
+        assert_eq!(resolve_route("/a/x", "GET"), Some((Some("x".to_owned()), Auth::Token, 2)));
+        assert_eq!(resolve_route("/a/x", "DELETE"), Some((Some("x".to_owned()), Auth::TokenOrForbidden, 3)));
+        assert_eq!(resolve_route("/a/b/c", "POST"), Some((Some("b".to_owned()), Auth::Own, 4)));
     }
 
     #[test]
     fn variable_segment_matches_one_undecoded_segment() {
-        assert_eq!(to("/a/%2Fx%20", "GET"), Some((Some("%2Fx%20".to_owned()), Auth::Token, 2)));
+        assert_eq!(resolve_route("/a/%2Fx%20", "GET"), Some((Some("%2Fx%20".to_owned()), Auth::Token, 2)));
         for path in ["/a/", "/a/x/", "/a/x/y", "/a//c", "/A/x", "/a", "", "/a/x/c/"] {
             assert_eq!(find(PATHS, path, "GET"), None, "{path}");
-            assert_eq!(label(PATHS, path), None, "{path}");
+            assert_eq!(metric_label(PATHS, path), None, "{path}");
         }
     }
 
     #[test]
-    fn allow_names_exactly_the_methods_that_are_served() {
+    fn allow_header_lists_exactly_the_served_methods() {
         let route = |path, method| find(PATHS, path, method).map(|found| found.route);
         assert_eq!(route("/a/x", "OPTIONS"), Some(Route::Preflight("GET, DELETE, OPTIONS".to_owned())));
         assert_eq!(route("/a/x", "get"), Some(Route::NotAllowed("GET, DELETE, OPTIONS".to_owned())));
@@ -156,9 +159,9 @@ mod tests {
     }
 
     #[test]
-    fn each_path_is_counted_under_its_label() {
-        assert_eq!(label(PATHS, "/a/b"), Some(metrics::Endpoint::Events));
-        assert_eq!(label(PATHS, "/a/x/c"), Some(metrics::Endpoint::Socket));
+    fn each_path_has_its_metric_label() {
+        assert_eq!(metric_label(PATHS, "/a/b"), Some(metrics::Endpoint::Events));
+        assert_eq!(metric_label(PATHS, "/a/x/c"), Some(metrics::Endpoint::Socket));
     }
 
     #[test]

@@ -19,16 +19,16 @@ use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, MovedState, Outbox};
 use crate::protocol::binding::Binding;
-use crate::protocol::moment::milliseconds;
+use crate::protocol::moment::unix_millis;
 use crate::protocol::owners::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::relay::Relay;
-use crate::relay::party::hello::{Hello, Party};
-use crate::relay::reader::consumers::SubscriptionSpec;
+use crate::relay::fanout::consumers::SubscriptionSpec;
+use crate::relay::websocket::hello::{Hello, WebSocketClient};
 
 /// The relay's state for a WebSocket that is on its way to another core.
-struct MovedParty {
-    party: Party,
+struct MovedWebSocketClient {
+    party: WebSocketClient,
     principal: Option<Arc<Principal>>,
 }
 
@@ -46,7 +46,7 @@ impl Affinity {
 
     /// Asks the engine to move a connection. If this returns true, the input must be left unhandled.
     #[inline]
-    pub(super) fn move_home(
+    pub(super) fn move_to_owner_core(
         self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -60,34 +60,34 @@ impl Affinity {
 
 impl Relay {
     /// Returns the home of a live subscription that can match only one session.
-    pub(super) fn subscription_home(&self, spec: &SubscriptionSpec) -> Option<SessionHome> {
+    pub(super) fn home_core_for_subscription(&self, spec: &SubscriptionSpec) -> Option<SessionHome> {
         let mut names = spec.filter.named_sessions().filter(|_| spec.live && self.affinity.is_enabled)?;
         let first = names.next()?;
-        names.all(|name| name == first).then(|| self.shared.owners.home_of(&**first))
+        names.all(|name| name == first).then(|| self.shared.owners.session_home(&**first))
     }
 
     /// Returns the home of a reconnecting client that had claimed exactly one session.
-    pub(super) fn reconnect_home(&self, hello: &Hello) -> Option<SessionHome> {
-        let client = hello.client().filter(|_| self.affinity.is_enabled)?;
-        Some(self.shared.owners.home_of(self.shared.counts.lapsed_claims.only_session(client)?))
+    pub(super) fn home_core_for_reconnect(&self, hello: &Hello) -> Option<SessionHome> {
+        let client = hello.client_tag().filter(|_| self.affinity.is_enabled)?;
+        Some(self.shared.owners.session_home(self.shared.counts.lapsed_claims.sole_claimed_session(client)?))
     }
 
     /// Forgets a connection that leaves this core, and returns its state.
-    pub(super) fn move_out(&mut self, out: &mut dyn Outbox, conn: ConnId) -> MovedState {
+    pub(super) fn detach_connection(&mut self, out: &mut dyn Outbox, conn: ConnId) -> MovedState {
         let principal = self.principals.remove(conn);
         // An HTTP request is checked again on the other core, so it takes nothing along.
-        let Some(party) = self.parties.move_out(conn) else { return Box::new(()) };
+        let Some(party) = self.parties.remove_for_migration(conn) else { return Box::new(()) };
         self.reader.remove_consumer(out, &mut self.sent, conn);
-        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) {
-            self.shared.counts.lapsed_claims.disconnect(client, (self.core, conn));
+        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) {
+            self.shared.counts.lapsed_claims.record_disconnect(client, (self.core, conn));
         }
-        Box::new(MovedParty { party, principal })
+        Box::new(MovedWebSocketClient { party, principal })
     }
 
     /// Takes over a connection from another core.
-    pub(super) fn move_in(&mut self, out: &dyn Outbox, conn: ConnId, state: MovedState) {
-        let Ok(moved) = state.downcast::<MovedParty>() else { return };
-        let MovedParty { party, principal } = *moved;
+    pub(super) fn adopt_connection(&mut self, out: &dyn Outbox, conn: ConnId, state: MovedState) {
+        let Ok(moved) = state.downcast::<MovedWebSocketClient>() else { return };
+        let MovedWebSocketClient { party, principal } = *moved;
         if let Some(principal) = principal {
             self.principals.insert(conn, principal);
         }
@@ -95,10 +95,10 @@ impl Relay {
             self.reader.add_consumer(conn, Binding::WebSocket);
         }
         // The client's previous connection may have ended in the meantime.
-        let (lapsed, now_ms) = (&self.shared.counts.lapsed_claims, milliseconds(out.time_of_day()));
-        let client = party.hello.as_ref().and_then(|hello| hello.client());
-        let sessions = client.map(|client| lapsed.continue_at(client, (self.core, conn), now_ms));
-        self.parties.move_in(conn, party);
+        let (lapsed, now_ms) = (&self.shared.counts.lapsed_claims, unix_millis(out.time_of_day()));
+        let client = party.hello.as_ref().and_then(|hello| hello.client_tag());
+        let sessions = client.map(|client| lapsed.record_move(client, (self.core, conn), now_ms));
+        self.parties.add_migrated(conn, party);
         self.restore_claims(conn, sessions.unwrap_or_default());
     }
 }

@@ -99,7 +99,7 @@ impl StreamCursor {
     /// Returns the cursor as it is sent to clients.
     pub(crate) fn text(&self) -> String {
         let mut text = Vec::new();
-        encode(&mut text, self.timeline, self.arrivals.iter().copied());
+        encode_cursor(&mut text, self.timeline, self.arrivals.iter().copied());
         text.into_iter().map(char::from).collect()
     }
 
@@ -136,7 +136,11 @@ fn split_tag(timeline: u64) -> (u64, u16) {
 }
 
 /// Replaces `text` with a cursor. Returns the cursor's base and width.
-fn encode(text: &mut Vec<u8>, timeline: u64, arrivals: impl ExactSizeIterator<Item = u64> + Clone) -> (u64, usize) {
+fn encode_cursor(
+    text: &mut Vec<u8>,
+    timeline: u64,
+    arrivals: impl ExactSizeIterator<Item = u64> + Clone,
+) -> (u64, usize) {
     let lowest = arrivals.clone().min().unwrap_or(0);
     let (highest, (_, tag)) = (arrivals.clone().max().unwrap_or(0), split_tag(timeline));
     let base = if tag == 0 || highest < tag.into() {
@@ -159,7 +163,7 @@ fn encode(text: &mut Vec<u8>, timeline: u64, arrivals: impl ExactSizeIterator<It
     (base, width)
 }
 
-/// Shows which cursors of a NATS stream were made from the records that it holds now (`cluster/issuers.rs`).
+/// Shows which cursors of a NATS stream were made from the records that it holds now (`cluster/cursor_issuers.rs`).
 #[derive(Debug, Clone)]
 #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
 pub(crate) struct CursorTags {
@@ -230,7 +234,7 @@ pub struct CursorTimeline {
 
 impl CursorTimeline {
     /// Returns the timeline of a single relay. Only the low 48 bits of `id` are used.
-    pub(crate) fn of_process(id: u64, owners: Owners) -> Self {
+    pub(crate) fn for_process(id: u64, owners: Owners) -> Self {
         let (id, _) = split_tag(id);
         Self {
             id,
@@ -247,8 +251,8 @@ impl CursorTimeline {
 
     /// Returns the timeline of a relay that has read a NATS stream from after the cursor entry `unseen`.
     #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
-    pub(crate) fn of_stream(id: u64, owners: Owners, offset: u64, unseen: u64) -> Self {
-        Self { is_shared: true, has_archive: true, offset, unseen, ..Self::of_process(id, owners) }
+    pub(crate) fn for_stream(id: u64, owners: Owners, offset: u64, unseen: u64) -> Self {
+        Self { is_shared: true, has_archive: true, offset, unseen, ..Self::for_process(id, owners) }
     }
 
     /// Returns a stream's timeline that tags its cursors, and checks the tags of the cursors that it resolves.
@@ -258,18 +262,18 @@ impl CursorTimeline {
     }
 
     /// Returns this timeline as the continuation of earlier processes, given oldest first.
-    pub(crate) fn continuing(&self, mut predecessors: Vec<ArchivedProcess>) -> Self {
+    pub(crate) fn with_predecessors(&self, mut predecessors: Vec<ArchivedProcess>) -> Self {
         predecessors.drain(..predecessors.len().saturating_sub(PREDECESSORS_MAX));
         Self { predecessors, ..self.clone() }
     }
 
     /// Returns this timeline as the continuation of a stored history.
-    pub(crate) fn continuing_archive(&self, archived: Vec<ArchivedProcess>) -> Self {
+    pub(crate) fn with_archived_processes(&self, archived: Vec<ArchivedProcess>) -> Self {
         Self { archived, has_archive: true, ..self.clone() }
     }
 
     /// Returns `start`, with a cursor from an imported snapshot replaced by its equivalent in the stored history.
-    pub(crate) fn translated(&self, start: &CursorStart) -> CursorStart {
+    pub(crate) fn translate_imported_cursor(&self, start: &CursorStart) -> CursorStart {
         let CursorStart::After(cursor) = start else { return start.clone() };
         let (id, _) = split_tag(cursor.timeline);
         let Some(process) = self.archived.iter().find(|process| process.is_imported && process.id == id) else {
@@ -285,7 +289,7 @@ impl CursorTimeline {
     }
 
     /// Returns the last arrival number of an earlier process of a snapshot.
-    pub(crate) fn end_of(&self, id: u64) -> Option<u64> {
+    pub(crate) fn last_arrival_of_process(&self, id: u64) -> Option<u64> {
         self.predecessors.iter().find(|process| process.id == id).map(|process| process.end)
     }
 
@@ -313,19 +317,19 @@ impl CursorTimeline {
     }
 
     /// Returns the arrival number up to which this relay has not buffered the stream's events, or 0.
-    pub(crate) fn unseen_arrival(&self) -> u64 {
+    pub(crate) fn unbuffered_until(&self) -> u64 {
         self.offset + self.tags.as_ref().map_or(self.unseen, |tags| tags.unseen)
     }
 
     /// Returns the cursor that follows these arrival numbers, one for each owner.
-    pub(crate) fn cursor(&self, arrivals: impl Iterator<Item = u64>) -> StreamCursor {
+    pub(crate) fn cursor_after(&self, arrivals: impl Iterator<Item = u64>) -> StreamCursor {
         StreamCursor { timeline: self.id, arrivals: arrivals.map(|at| at.saturating_sub(self.offset)).collect() }
     }
 
     /// Returns the cursor that precedes all events.
     #[cfg(test)]
-    pub(crate) fn beginning(&self) -> StreamCursor {
-        self.cursor(self.owners.every_core().map(|_| 0))
+    pub(crate) fn initial_cursor(&self) -> StreamCursor {
+        self.cursor_after(self.owners.every_core().map(|_| 0))
     }
 
     /// Translates a cursor into this relay's arrival numbers. Returns `None` for a cursor of another timeline.
@@ -375,24 +379,24 @@ pub struct ResumePoint {
 
 impl ResumePoint {
     /// Returns the arrival number up to which the consumer has read a session that `owner` holds now.
-    pub(crate) fn after(&self, owner: CoreId, session: &str) -> u64 {
+    pub(crate) fn last_read_arrival(&self, owner: CoreId, session: &str) -> u64 {
         let owner = if self.has_same_owners { owner } else { self.owners.owner_of(session) };
         self.arrivals.get(usize::from(owner.0)).copied().unwrap_or(0)
     }
 
     /// Returns an owner's entry, if the cursor has one for it.
-    pub(crate) fn entry_of(&self, (key, core): OwnerId) -> Option<u64> {
+    pub(crate) fn owner_entry(&self, (key, core): OwnerId) -> Option<u64> {
         self.arrivals.get(usize::from(core)).copied().filter(|_| key == self.owners.keys().0)
     }
 
-    /// Returns the lowest and the highest value of [`ResumePoint::after`] among the sessions of `owner`.
-    pub(crate) fn range(&self, owner: CoreId) -> (u64, u64) {
+    /// Returns the lowest and the highest value of [`ResumePoint::last_read_arrival`] among the sessions of `owner`.
+    pub(crate) fn last_read_range(&self, owner: CoreId) -> (u64, u64) {
         let own = self.arrivals.get(usize::from(owner.0)).filter(|_| self.has_same_owners);
         own.map_or(self.range, |own| (*own, *own))
     }
 
     /// Returns whether the cursor may cover events that were lost, and whose arrival numbers were used again.
-    pub(crate) fn is_doubtful(&self) -> bool {
+    pub(crate) fn may_cover_lost_events(&self) -> bool {
         self.is_doubtful
     }
 
@@ -424,14 +428,14 @@ mod tests {
     use super::*;
 
     pub(super) fn timeline(id: u64, cores: usize) -> CursorTimeline {
-        CursorTimeline::of_process(id, Owners::with_keys(cores, (id, 2)))
+        CursorTimeline::for_process(id, Owners::with_keys(cores, (id, 2)))
     }
 
     #[test]
     fn a_cursor_takes_at_most_40_bytes_on_two_cores_and_512_on_64() {
         for (cores, bytes_max) in [(2, 40), (64, 512)] {
             let widest = (0..cores).map(|core| if core == 0 { 0 } else { u64::MAX });
-            let text = timeline(u64::MAX, cores).cursor(widest).text();
+            let text = timeline(u64::MAX, cores).cursor_after(widest).text();
             assert!(text.len() <= bytes_max, "{} bytes on {cores} cores", text.len());
             assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)));
         }
@@ -439,36 +443,36 @@ mod tests {
 
     #[test]
     fn a_truncated_or_extended_cursor_is_malformed() {
-        let text = timeline(7, 4).cursor([5, 6, 7, 8].into_iter()).text();
+        let text = timeline(7, 4).cursor_after([5, 6, 7, 8].into_iter()).text();
         assert!((0..text.len()).all(|len| CursorStart::parse(&text.as_bytes()[..len]).is_none()));
         assert_eq!(CursorStart::parse(format!("{text}AA").as_bytes()), None);
         assert_eq!(CursorStart::parse(format!("cAC{}", "_".repeat(21)).as_bytes()), None, "the base overflows");
     }
 
     #[test]
-    fn a_cursor_of_an_earlier_process_gives_each_session_the_entry_of_its_owner_then() {
+    fn cursor_from_an_earlier_process_resumes_each_session_at_its_former_owners_entry() {
         let (earlier, other) = (timeline(1, 4), timeline(3, 4));
         let process = ArchivedProcess { id: earlier.id(), owners: earlier.owners, end: 13, is_imported: false };
-        let later = timeline(2, 3).continuing(vec![process]);
-        let point = later.resolve(&earlier.cursor([10, 11, 12, 13].into_iter())).unwrap();
+        let later = timeline(2, 3).with_predecessors(vec![process]);
+        let point = later.resolve(&earlier.cursor_after([10, 11, 12, 13].into_iter())).unwrap();
         for name in ["a", "b", "c", "d", "e"] {
-            assert_eq!(point.after(CoreId(0), name), 10 + u64::from(earlier.owners.owner_of(name).0));
+            assert_eq!(point.last_read_arrival(CoreId(0), name), 10 + u64::from(earlier.owners.owner_of(name).0));
         }
-        assert!(later.resolve(&other.beginning()).is_none());
+        assert!(later.resolve(&other.initial_cursor()).is_none());
     }
 
     #[test]
     fn a_single_relay_accepts_only_one_entry_or_one_for_each_core() {
         let timeline = timeline(1, 4);
-        let is_accepted = |entries| timeline.resolve(&timeline.cursor(std::iter::repeat_n(7, entries))).is_some();
+        let is_accepted = |entries| timeline.resolve(&timeline.cursor_after(std::iter::repeat_n(7, entries))).is_some();
         assert_eq!([1, 2, 4, 5].map(is_accepted), [true, false, true, false]);
     }
 
     #[test]
-    fn a_cursor_keeps_its_tag_if_an_owner_is_unread_and_the_beginning_has_none() {
+    fn cursor_is_tagged_even_with_an_unread_owner_but_the_initial_cursor_is_not() {
         let timeline = timeline(9, 2).with_tags(CursorTags { own: 50_000, valid: Vec::new(), unseen: 0 });
         let resolve = |cursor: StreamCursor| timeline.resolve(&StreamCursor::parse(cursor.text().as_bytes()).unwrap());
-        assert!(resolve(timeline.cursor([0, 1 << 20].into_iter())).is_none(), "the tag is not valid");
-        assert!(resolve(timeline.beginning()).is_some());
+        assert!(resolve(timeline.cursor_after([0, 1 << 20].into_iter())).is_none(), "the tag is not valid");
+        assert!(resolve(timeline.initial_cursor()).is_some());
     }
 }

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use crate::base::time::Now;
-use crate::engine::service::{ConnId, HttpFault, Liveness, Response, Verdict, WebSocketRules, WebSocketUpgrade};
+use crate::engine::service::{ConnId, HttpError, Liveness, Response, Verdict, WebSocketRules, WebSocketUpgrade};
 use crate::limits::{FRAGMENTS_MAX, Limits, PEER_SILENCE_MAX, PING_INTERVAL};
 use crate::ops::metrics;
 use crate::protocol::binding::accept_websocket;
-use crate::protocol::body::{BodyKind, BodyRefusal};
+use crate::protocol::body::{BodyKind, BodyRejection};
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::{Auth, Path};
@@ -18,12 +18,12 @@ use crate::protocol::shares::ACTIVITY;
 use crate::protocol::{AccessRefusal, Request};
 use crate::relay::filter::grants::{ActivityGrants, NO_READ};
 use crate::wire::http1::RequestHead;
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 
-use super::stream;
-use crate::relay::reader::consumers::{Consumers, SubscriptionSpec};
+use super::stream_params;
+use crate::relay::fanout::consumers::{Consumers, SubscriptionSpec};
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
-use crate::relay::stream::SubscriptionLimits;
+use crate::relay::stream_params::SubscriptionLimits;
 
 /// An HTTP endpoint of the activity relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
 
 /// Refuses a scoped token that lacks the grant for an endpoint. Published events are checked later, one by one.
 pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -> Option<AccessRefusal> {
-    let grants = ActivityGrants::of(principal);
+    let grants = ActivityGrants::for_principal(principal);
     match endpoint {
         ActivityEndpoint::Discovery | ActivityEndpoint::Publish => None,
         // The grants that these need depend on the query, so their handlers check them.
@@ -109,21 +109,23 @@ pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -
 }
 
 /// Checks the version, content type and size of `POST /events`, and asks the engine to read the body.
-pub(super) fn publish(bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
+pub(super) fn check_publish_request(bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
     if !head.field("aep-version").is_none_or(is_known_version) {
         return Verdict::Respond(json_response(426, Vec::new(), &b"{\"versions\":[\"0.1\"]}"[..]));
     }
-    match BodyKind::of(head, bytes_max) {
+    match BodyKind::from_headers(head, bytes_max) {
         Ok(kind) => Verdict::ReadBody { tag: kind.tag(), bytes_max },
-        Err(BodyRefusal::Unsupported(rule)) => {
+        Err(BodyRejection::Unsupported(rule)) => {
             Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
         }
-        Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),
+        Err(BodyRejection::TooLarge) => {
+            Verdict::Respond(refusal::http_error_response(HttpError::BodyTooLarge(bytes_max)))
+        }
     }
 }
 
 /// Builds the subscription for `GET /stream`, restricted to the token's grants, or the response that refuses it.
-pub(super) fn subscription(
+pub(super) fn build_subscription(
     shared: &Shared,
     consumers: &Consumers,
     conn: ConnId,
@@ -132,16 +134,20 @@ pub(super) fn subscription(
     principal: Option<&Principal>,
 ) -> Result<SubscriptionSpec, Response> {
     let last_event_id = request.head.field("last-event-id");
-    let mut spec = stream::parse_subscription(request.target, last_event_id, SubscriptionLimits::of(&shared.limits))
-        .map_err(|refusal| refusal.response(Vec::new()))?;
+    let mut spec = stream_params::parse_subscription(
+        request.target,
+        last_event_id,
+        SubscriptionLimits::from_limits(&shared.limits),
+    )
+    .map_err(|refusal| refusal.response(Vec::new()))?;
     if let Some(principal) = principal {
-        ActivityGrants::of(principal).read.restrict(&mut spec.filter, &mut spec.ceiling);
+        ActivityGrants::for_principal(principal).read.restrict(&mut spec.filter, &mut spec.ceiling);
     }
-    if consumers.refuses(&spec, consumers.weigh(conn, &spec), now) {
+    if consumers.exceeds_memory_budget(&spec, consumers.subscription_footprint(conn, &spec), now) {
         if spec.uses_cursors() {
-            return Err(stream::retry_later(false));
+            return Err(stream_params::retry_later_response(false));
         }
-        return Err(Refusal::new(HttpCode::Busy, REMEMBERS_TOO_MUCH).response(refusal::come_back_later()));
+        return Err(Refusal::new(HttpCode::Busy, REMEMBERS_TOO_MUCH).response(refusal::retry_after_header()));
     }
     Ok(spec)
 }
@@ -157,7 +163,10 @@ pub(super) fn websocket_rules(limits: &Limits) -> WebSocketRules {
     }
 }
 
-pub(super) fn upgrade(rules: &Arc<WebSocketRules>, request: &Request<'_>) -> Result<WebSocketUpgrade, Response> {
+pub(super) fn upgrade_to_websocket(
+    rules: &Arc<WebSocketRules>,
+    request: &Request<'_>,
+) -> Result<WebSocketUpgrade, Response> {
     let accept = accept_websocket(request)?;
     Ok(WebSocketUpgrade { group: ACTIVITY.group, accept, rules: Arc::clone(rules) })
 }

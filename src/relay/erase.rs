@@ -13,9 +13,9 @@ use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
 use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
-use crate::relay::mail::erase::Erasure;
+use crate::relay::mail::erase::EraseRequest;
 use crate::relay::mail::{OwnerInput, RelayMail};
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
@@ -43,7 +43,7 @@ impl WireCode for UnsupportedRequest {
 
 impl Relay {
     /// Begins an erasure, or refuses it. Without a principal, the client has the main token or needs none.
-    pub(super) fn erase(&mut self, conn: ConnId, target: Target<'_>, principal: Option<&Principal>) -> Verdict {
+    pub(super) fn begin_erasure(&mut self, conn: ConnId, target: Target<'_>, principal: Option<&Principal>) -> Verdict {
         let session = match self.session_to_erase(target, principal) {
             Ok(session) => session,
             Err(response) => return Verdict::Respond(response),
@@ -51,37 +51,39 @@ impl Relay {
         let (name, principal) = (ConnName(self.core, conn), principal.map_or("AEP_TOKEN", |by| &by.name));
         info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), "erasing a session");
         let owner = self.shared.owners.owner_of(&*session);
-        let erasure = Box::new(Erasure { conn, session, was_found: false, has_failed: false });
+        let erasure = Box::new(EraseRequest { conn, session, was_found: false, has_failed: false });
         self.erasures += 1;
         self.sent.push_back((owner, RelayMail::Owner(OwnerInput::Erase(erasure))));
         Verdict::Later
     }
 
     fn session_to_erase(&self, target: Target<'_>, principal: Option<&Principal>) -> Result<Box<str>, Response> {
-        let forbidden = |detail| refusal::access_response(AccessRefusal::NotGranted(detail));
+        let forbidden = |detail| refusal::access_denied_response(AccessRefusal::NotGranted(detail));
         if self.cluster.is_some() {
             return Err(Refusal::new(UnsupportedRequest, IN_CLUSTER).response(Vec::new()));
         }
         if !self.shared.control {
             return Err(forbidden(NO_TOKEN));
         }
-        let session =
-            only_session(target).ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
-        if principal.is_some_and(|principal| !ActivityGrants::of(principal).erase.reveals(&session, None)) {
+        let session = sole_session_parameter(target)
+            .ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
+        if principal
+            .is_some_and(|principal| !ActivityGrants::for_principal(principal).erase.may_reveal_session(&session, None))
+        {
             return Err(forbidden(NO_GRANT));
         }
         if self.erasures >= ERASURES_MAX && self.owner.has_archive() {
-            return Err(Refusal::new(HttpCode::Busy, TOO_MANY).response(refusal::come_back_later()));
+            return Err(Refusal::new(HttpCode::Busy, TOO_MANY).response(refusal::retry_after_header()));
         }
         Ok(session.into())
     }
 
     /// Responds once the owner has erased the session.
-    pub(super) fn on_erased(&mut self, out: &mut dyn Outbox, erasure: &Erasure) {
+    pub(super) fn on_erased(&mut self, out: &mut dyn Outbox, erasure: &EraseRequest) {
         self.erasures -= 1;
         if erasure.has_failed {
             let refusal = Refusal::new(HttpCode::Busy, UNFINISHED);
-            return out.respond(erasure.conn, refusal.response(refusal::come_back_later()));
+            return out.respond(erasure.conn, refusal.response(refusal::retry_after_header()));
         }
         out.extra_metrics().sessions_erased.add(erasure.was_found.into());
         let mut body = ObjectWriter::default();
@@ -93,8 +95,8 @@ impl Relay {
 
 /// Returns the session that a request names, unless it has an unknown or repeated parameter. A client that sends one
 /// expects something different from the erasure of one whole session.
-fn only_session(target: Target<'_>) -> Option<Cow<'_, str>> {
+fn sole_session_parameter(target: Target<'_>) -> Option<Cow<'_, str>> {
     let known = ["session", "access_token"].into_iter().filter(|name| target.first(name).is_some());
     let has_no_others = known.count() == target.pairs().count();
-    target.first_lossy("session").filter(|session| has_no_others && !session.is_empty())
+    target.first_value_lossy("session").filter(|session| has_no_others && !session.is_empty())
 }

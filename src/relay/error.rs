@@ -7,7 +7,7 @@ use crate::protocol::refusal::WireCode;
 
 /// An error code of the activity relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Code {
+pub enum ErrorCode {
     /// The client's token or role does not permit the request, or commands are disabled.
     Unauthorized,
     /// An event that the scoped token may not publish.
@@ -43,19 +43,19 @@ pub enum Code {
 }
 
 /// Maps a code to its label in the metric of rejected events.
-impl From<Code> for RejectionCode {
-    fn from(code: Code) -> Self {
+impl From<ErrorCode> for RejectionCode {
+    fn from(code: ErrorCode) -> Self {
         match code {
-            Code::InvalidJson => Self::InvalidJson,
-            Code::ControlRequiresDuplex => Self::ControlRequiresDuplex,
-            Code::TooManyEvents => Self::TooManyEvents,
-            Code::NotGranted => Self::Unauthorized,
+            ErrorCode::InvalidJson => Self::InvalidJson,
+            ErrorCode::ControlRequiresDuplex => Self::ControlRequiresDuplex,
+            ErrorCode::TooManyEvents => Self::TooManyEvents,
+            ErrorCode::NotGranted => Self::Unauthorized,
             _ => Self::InvalidEvent,
         }
     }
 }
 
-impl WireCode for Code {
+impl WireCode for ErrorCode {
     fn row(self) -> (&'static str, u16) {
         match self {
             Self::Unauthorized => ("unauthorized", 401),
@@ -78,7 +78,7 @@ impl WireCode for Code {
     }
 }
 
-impl Code {
+impl ErrorCode {
     /// Returns the code as it is sent to clients.
     #[must_use]
     pub fn as_str(self) -> &'static str {

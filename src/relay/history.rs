@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox, Response};
 use crate::protocol::AccessRefusal;
-use crate::protocol::moment::milliseconds;
-use crate::protocol::owners::{CoreMask, CoreNumbers, Owners};
+use crate::protocol::moment::unix_millis;
+use crate::protocol::owners::{CoreMask, Owners, PerCoreNumbers};
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::buffer::Key;
@@ -26,11 +26,11 @@ use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
 use crate::relay::mail::history::{
     EventListing, HistoryItems, HistoryQuery, HistoryTarget, QuestionListing, SessionListing,
 };
-use crate::relay::mail::page::{PageMemory, PageRequest, PageRequester};
-use crate::relay::mail::progress::{GapNotices, JointRange, ReadProgress, ReplayPhase};
+use crate::relay::mail::read_progress::{GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
+use crate::relay::mail::replay_page::{PageBuffers, PageRequest, PageRequester};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
-use crate::relay::stream::{self, SubscriptionLimits};
-use crate::wire::http1::answer::json_response;
+use crate::relay::stream_params::{self, SubscriptionLimits};
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{self, ObjectWriter};
 use crate::wire::rfc3339;
 use crate::wire::url::Target;
@@ -98,7 +98,7 @@ impl HistoryRequest {
     ) -> Result<Self, Response> {
         let mut commands = Filter::everything();
         if let Some(principal) = principal {
-            ActivityGrants::of(principal).command.restrict(&mut commands, &mut Capture::None);
+            ActivityGrants::for_principal(principal).command.restrict(&mut commands, &mut Capture::None);
         }
         let commands = has_commands.then(|| Arc::new(commands));
         Self::parse_with(target, bounds, principal, |session, before| {
@@ -114,30 +114,30 @@ impl HistoryRequest {
         principal: Option<&Principal>,
         subject_of: impl FnOnce(Option<Arc<str>>, Option<&str>) -> Result<HistorySubject, Response>,
     ) -> Result<Self, Response> {
-        let parameter = |name| target.first_lossy(name).filter(|value| !value.is_empty());
+        let parameter = |name| target.first_value_lossy(name).filter(|value| !value.is_empty());
         let mut filter = parameter("filter")
-            .map_or(Ok(Filter::everything()), |text| stream::filter(text.as_bytes(), bounds))
+            .map_or(Ok(Filter::everything()), |text| stream_params::parse_filter(text.as_bytes(), bounds))
             .map_err(|refusal| refusal.response(Vec::new()))?;
-        let mut ceiling = parameter("capture").map_or(Capture::Full, |level| stream::capture(&level));
+        let mut ceiling = parameter("capture").map_or(Capture::Full, |level| stream_params::parse_capture(&level));
         let limit = match parameter("limit") {
             None => LIMIT_DEFAULT,
             Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().unwrap_or(LIMIT_MAX),
             Some(_) => return Err(bad_request("limit: must be a whole number, 0 or more")),
         };
         let time = |name, rule| {
-            parameter(name).map(|text| rfc3339::unix_ms(&text).ok_or_else(|| bad_request(rule))).transpose()
+            parameter(name).map(|text| rfc3339::parse_unix_ms(&text).ok_or_else(|| bad_request(rule))).transpose()
         };
         let times = match (time("since", SINCE_RULE)?, time("until", UNTIL_RULE)?) {
             (None, None) => i64::MIN..=i64::MAX,
             // An event without a readable time matches neither parameter.
             (since, until) => since.unwrap_or(NO_TIME_MS + 1)..=until.unwrap_or(i64::MAX),
         };
-        let subject = subject_of(target.first_lossy("session").map(Arc::from), parameter("before").as_deref())?;
-        let grants = principal.map(ActivityGrants::of);
+        let subject = subject_of(target.first_value_lossy("session").map(Arc::from), parameter("before").as_deref())?;
+        let grants = principal.map(ActivityGrants::for_principal);
         if let Some(grants) = grants {
             let asks_position = limit == 0 && matches!(subject, HistorySubject::Events(..));
             if grants.read.is_empty() && (grants.publish.is_empty() || !asks_position) {
-                return Err(refusal::access_response(AccessRefusal::NotGranted(NO_READ)));
+                return Err(refusal::access_denied_response(AccessRefusal::NotGranted(NO_READ)));
             }
             grants.read.restrict(&mut filter, &mut ceiling);
         }
@@ -146,7 +146,7 @@ impl HistoryRequest {
     }
 
     /// Returns the number of the request's queue. Lists can take long, so publishers do not wait behind them.
-    fn queue(&self) -> usize {
+    fn queue_index(&self) -> usize {
         usize::from(self.limit > 0 && matches!(self.subject, HistorySubject::Sessions(_)))
     }
 
@@ -157,7 +157,7 @@ impl HistoryRequest {
         Some(HistoryTarget::Sessions(SessionListing { before: Some(before), ..SessionListing::default() }))
     }
 
-    fn query(&self, target: HistoryTarget, bytes_max: usize) -> Box<HistoryQuery> {
+    fn build_query(&self, target: HistoryTarget, bytes_max: usize) -> Box<HistoryQuery> {
         Box::new(HistoryQuery {
             ceiling: self.ceiling,
             limit: self.limit,
@@ -175,13 +175,13 @@ impl HistoryRequest {
         // Twice an even share fills most pages, although sessions are not spread evenly.
         let share_bytes = PAGE_BYTES.min(2 * PAGE_BYTES / owners.cores());
         let mut query = match (&self.subject, self.session_listing(timeline)) {
-            (_, Some(list)) if !timeline.has_archive() => self.query(list, share_bytes),
+            (_, Some(list)) if !timeline.has_archive() => self.build_query(list, share_bytes),
             (HistorySubject::Questions(listing, before), _)
                 if self.limit > 0 && listing.session.as_deref().is_none_or(|name| owners.owner_of(name) == owner) =>
             {
                 let before = before.map_or(u64::MAX, |(_, arrival)| arrival.saturating_add(timeline.offset()));
                 let bytes_max = if listing.session.is_some() { PAGE_BYTES } else { share_bytes };
-                self.query(HistoryTarget::Questions(QuestionListing { before, ..listing.clone() }), bytes_max)
+                self.build_query(HistoryTarget::Questions(QuestionListing { before, ..listing.clone() }), bytes_max)
             }
             (HistorySubject::Events(session, before), _) if owners.owner_of(&**session) == owner => {
                 let listing = EventListing {
@@ -192,12 +192,12 @@ impl HistoryRequest {
                     last: None,
                     evicted: false,
                 };
-                self.query(HistoryTarget::Events(listing), PAGE_BYTES)
+                self.build_query(HistoryTarget::Events(listing), PAGE_BYTES)
             }
-            _ => self.query(HistoryTarget::Nothing, 0),
+            _ => self.build_query(HistoryTarget::Nothing, 0),
         };
         query.cached_after = (timeline.is_shared() && matches!(self.subject, HistorySubject::Sessions(_))).then_some(0);
-        ReadProgress::new(ReplayPhase::History(query), 0, GapNotices::None, false)
+        ReadProgress::new(ReplayPhase::History(query), 0, GapNoticeMode::None, false)
     }
 }
 
@@ -211,9 +211,9 @@ fn bad_request(detail: &'static str) -> Response {
 }
 
 /// Returns the response to a request that failed because of the disk.
-pub(super) fn unreadable() -> Response {
+pub(super) fn read_failure_response() -> Response {
     Refusal::new(HttpCode::Busy, "the relay cannot read its stored history; see its log")
-        .response(refusal::come_back_later())
+        .response(refusal::retry_after_header())
 }
 
 /// A request whose queries have been sent to the owners.
@@ -233,24 +233,24 @@ struct RunningRequest {
 
 impl RunningRequest {
     /// Returns the query that lists the archive's sessions, if that is still to do. It replaces the part of `owner`.
-    fn archive_listing(&self, owner: CoreId) -> Option<ReadProgress> {
+    fn archive_listing_query(&self, owner: CoreId) -> Option<ReadProgress> {
         let list = self.request.session_listing(&self.timeline).filter(|_| self.conn.is_some())?;
         let own =
             self.parts[usize::from(owner.0)].as_ref().filter(|own| matches!(own.target, HistoryTarget::Nothing))?;
-        let mut query = self.request.query(list, PAGE_BYTES);
+        let mut query = self.request.build_query(list, PAGE_BYTES);
         (query.until, query.cached_after) = (own.until, own.cached_after);
-        let mut until = CoreNumbers::new(CoreMask::all(self.parts.len()), 0);
+        let mut until = PerCoreNumbers::new(CoreMask::all(self.parts.len()), 0);
         for (core, part) in (0..).map(CoreId).zip(self.parts.iter().flatten()) {
             until.set(core, part.until.unwrap_or(0));
         }
-        let range = JointRange { until, ..JointRange::default() };
-        Some(ReadProgress::joint(ReplayPhase::History(query), range, GapNotices::None))
+        let range = MultiOwnerRange { until, ..MultiOwnerRange::default() };
+        Some(ReadProgress::for_multiple_owners(ReplayPhase::History(query), range, GapNoticeMode::None))
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct HistoryRequests {
-    /// By [`HistoryRequest::queue`].
+    /// By [`HistoryRequest::queue_index`].
     waiting: [VecDeque<(ConnId, HistoryRequest)>; 2],
     /// The running requests, by the number in their [`PageRequester`].
     running: BTreeMap<u32, RunningRequest>,
@@ -260,7 +260,7 @@ pub(super) struct HistoryRequests {
 impl HistoryRequests {
     /// Queues a request. [`HistoryRequests::start`] must follow.
     pub(super) fn push(&mut self, conn: ConnId, request: HistoryRequest) {
-        self.waiting[request.queue()].push_back((conn, request));
+        self.waiting[request.queue_index()].push_back((conn, request));
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -276,11 +276,11 @@ impl HistoryRequests {
     }
 
     fn ready_queue(&self) -> Option<usize> {
-        let running = |queue| self.running.values().filter(|running| running.request.queue() == queue).count();
+        let running = |queue| self.running.values().filter(|running| running.request.queue_index() == queue).count();
         (0..self.waiting.len()).find(|queue| !self.waiting[*queue].is_empty() && running(*queue) < RUNNING_MAX)
     }
 
-    pub(super) fn forget(&mut self, conn: ConnId) {
+    pub(super) fn remove_connection(&mut self, conn: ConnId) {
         if !self.is_idle() {
             self.waiting.iter_mut().for_each(|queue| queue.retain(|(other, _)| *other != conn));
             // Queries keep their place until they are back, or clients that hang up could queue any number of them.
@@ -310,7 +310,7 @@ impl HistoryRequests {
                 HistorySubject::Sessions(before) => *before,
                 HistorySubject::Events(..) => None,
                 HistorySubject::Questions(listing, before) => {
-                    listing.now_ms = milliseconds(out.time_of_day());
+                    listing.now_ms = unix_millis(out.time_of_day());
                     *before
                 }
             };
@@ -320,7 +320,7 @@ impl HistoryRequests {
             }
             self.next_number = self.next_number.wrapping_add(1);
             for owner in owners.every_core() {
-                send(sent, owner, self.next_number, &request, request.owner_query(owner, owners, timeline));
+                send_query(sent, owner, self.next_number, &request, request.owner_query(owner, owners, timeline));
             }
             let parts = owners.every_core().map(|_| None).collect();
             let timeline = Arc::clone(timeline);
@@ -348,33 +348,33 @@ impl HistoryRequests {
                 if let Some(conn) = running.conn.filter(|_| running.steps > UNCHECKED_STEPS) {
                     out.probe_client(conn);
                 }
-                return send(sent, owner, number, &running.request, progress);
+                return send_query(sent, owner, number, &running.request, progress);
             }
         }
         if running.in_flight == 1
-            && let Some(listing) = running.archive_listing(owner)
+            && let Some(listing) = running.archive_listing_query(owner)
         {
-            return send(sent, owner, number, &running.request, listing);
+            return send_query(sent, owner, number, &running.request, listing);
         }
         running.in_flight -= 1;
         if running.in_flight == 0
             && let Some(running) = self.running.remove(&number)
             && let Some(conn) = running.conn
         {
-            out.respond(conn, response(running));
+            out.respond(conn, build_response(running));
         }
     }
 }
 
-fn send(sent: &mut RelayMailQueue, owner: CoreId, number: u32, request: &HistoryRequest, progress: ReadProgress) {
+fn send_query(sent: &mut RelayMailQueue, owner: CoreId, number: u32, request: &HistoryRequest, progress: ReadProgress) {
     let requester = PageRequester::History(number);
     let request =
-        PageRequest { requester, filter: Arc::clone(&request.filter), progress, memory: PageMemory::default() };
+        PageRequest { requester, filter: Arc::clone(&request.filter), progress, memory: PageBuffers::default() };
     sent.push_back((owner, RelayMail::Owner(OwnerInput::ReadPage(Box::new(request)))));
 }
 
 /// Builds the response. Events are inserted as they were published, so they are not serialized again.
-fn response(running: RunningRequest) -> Response {
+fn build_response(running: RunningRequest) -> Response {
     let RunningRequest { request, timeline, parts, .. } = running;
     let parts: Vec<Box<HistoryQuery>> = parts.into_iter().flatten().collect();
     let mut body = ObjectWriter::default();
@@ -390,7 +390,7 @@ fn response(running: RunningRequest) -> Response {
         body.raw("incomplete", b"true");
     }
     let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
-    body.string("cursor", &timeline.cursor(arrivals()).text());
+    body.string("cursor", &timeline.cursor_after(arrivals()).text());
     // NATS has no index by type, so a cluster offers what it can replay from memory.
     let recent = |part: &HistoryQuery| {
         let on_disk = part.until.filter(|_| timeline.has_archive() && !timeline.is_shared());
@@ -399,7 +399,7 @@ fn response(running: RunningRequest) -> Response {
     if !matches!(request.subject, HistorySubject::Questions(..))
         && let Some(recent) = parts.iter().map(|part| recent(part)).collect::<Option<Vec<_>>>()
     {
-        body.string("recent_cursor", &timeline.cursor(recent.into_iter()).text());
+        body.string("recent_cursor", &timeline.cursor_after(recent.into_iter()).text());
     }
     let fields = vec![("cache-control", Cow::Borrowed("no-store")), ("vary", Cow::Borrowed("accept-encoding"))];
     json_response(200, fields, body.finish())
@@ -435,7 +435,7 @@ fn write_list(
 fn write_events(body: &mut ObjectWriter, part: &HistoryQuery, offset: u64) {
     let HistoryTarget::Events(listing) = &part.target else { return };
     let next = listing.oldest_item.filter(|_| part.found.has_more);
-    let next = next.map(|key| key.with_arrival(key.arrival().saturating_sub(offset)).token());
+    let next = next.map(|key| key.with_arrival(key.arrival().saturating_sub(offset)).to_token());
     let last = listing.last.map(|last| format!("{{\"epoch\":{},\"seq\":{}}}", last.epoch, last.seq));
     body.string("session", &listing.session);
     body.raw("events", &json::array(part.found.items.iter().rev().map(|(_, item)| item)));

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::base::aged_map::AgedMap;
-use crate::base::buckets::shrink;
+use crate::base::buckets::shrink_if_sparse;
 use crate::base::footprint;
 use crate::engine::service::{ConnId, CoreId};
 
@@ -39,10 +39,10 @@ pub(crate) struct ClientTag {
 
 impl ClientTag {
     /// The memory of one copy of the key.
-    pub(crate) const KEY_BYTES: usize = footprint::allocation(DIGEST_BYTES / 3 * 4);
+    pub(crate) const KEY_BYTES: usize = footprint::allocation_bytes(DIGEST_BYTES / 3 * 4);
     /// The memory of a connected client's tag, with its entry in [`LapsedClaims`].
-    pub(crate) const CONNECTED_BYTES: usize = footprint::allocation(size_of::<Self>())
-        + footprint::table_entry::<(Box<str>, (CoreId, ConnId), u64)>()
+    pub(crate) const CONNECTED_BYTES: usize = footprint::allocation_bytes(size_of::<Self>())
+        + footprint::table_entry_bytes::<(Box<str>, (CoreId, ConnId), u64)>()
         + 2 * Self::KEY_BYTES;
 
     /// Creates the tag of a connection opened at `since_ms`. `principal` is `None` for a client with full access.
@@ -55,7 +55,7 @@ impl ClientTag {
         Self { key: URL_SAFE_NO_PAD.encode(&digest.finalize()[..DIGEST_BYTES]).into(), since_ms }
     }
 
-    pub(crate) const fn since_ms(&self) -> u64 {
+    pub(crate) const fn connected_at_ms(&self) -> u64 {
         self.since_ms
     }
 
@@ -104,7 +104,7 @@ struct WaitingClaims {
 const ENTRY_BYTES: usize = AgedMap::<WaitingClaims>::ENTRY_BYTES + 512;
 
 fn session_bytes(session: &str) -> usize {
-    AgedMap::<()>::ENTRY_BYTES + footprint::text(session.len())
+    AgedMap::<()>::ENTRY_BYTES + footprint::arc_str_bytes(session.len())
 }
 
 impl WaitingClaims {
@@ -115,7 +115,7 @@ impl WaitingClaims {
     }
 
     fn names(&self) -> impl Iterator<Item = &str> {
-        self.sessions.ages_from(0).map(|(_, name)| name)
+        self.sessions.iter_by_age_from(0).map(|(_, name)| name)
     }
 }
 
@@ -140,7 +140,7 @@ impl ClaimMemory {
     }
 
     fn take_oldest_if(&mut self, condition: impl Fn(&WaitingClaims) -> bool) -> bool {
-        let oldest = self.waiting.ages_from(0).next().map(|(_, key)| key);
+        let oldest = self.waiting.iter_by_age_from(0).next().map(|(_, key)| key);
         let key = oldest.filter(|key| self.waiting.get(key).is_some_and(condition)).map(str::to_owned);
         key.and_then(|key| self.take(&key)).is_some()
     }
@@ -165,7 +165,7 @@ impl ClaimMemory {
 impl LapsedClaims {
     /// Records a client's new connection. Returns its previous one if that is still open, and the sessions that the
     /// client claimed before.
-    pub(crate) fn connect(
+    pub(crate) fn record_connection(
         &self,
         client: &ClientTag,
         at: (CoreId, ConnId),
@@ -178,7 +178,7 @@ impl LapsedClaims {
 
     /// Records a connection that has moved to `at`, unless the client has a newer one. Returns the sessions whose
     /// claims have lapsed since it left its previous core.
-    pub(crate) fn continue_at(&self, client: &ClientTag, at: (CoreId, ConnId), now_ms: u64) -> Vec<Arc<str>> {
+    pub(crate) fn record_move(&self, client: &ClientTag, at: (CoreId, ConnId), now_ms: u64) -> Vec<Arc<str>> {
         let mut memory = self.lock();
         if memory.connected.get(&client.key).is_some_and(|(_, since_ms)| *since_ms >= client.since_ms) {
             return Vec::new();
@@ -188,30 +188,35 @@ impl LapsedClaims {
     }
 
     /// Returns the session that a client has claimed before, if there is exactly one.
-    pub(crate) fn only_session(&self, client: &ClientTag) -> Option<String> {
+    pub(crate) fn sole_claimed_session(&self, client: &ClientTag) -> Option<String> {
         let memory = self.lock();
         let mut names = memory.waiting.get(&client.key)?.names();
         names.next().filter(|_| names.next().is_none()).map(str::to_owned)
     }
 
     /// Records that a connection whose claims had lapsed is active again, and has taken them back.
-    pub(crate) fn resume(&self, client: &ClientTag, at: (CoreId, ConnId)) {
+    pub(crate) fn record_reactivation(&self, client: &ClientTag, at: (CoreId, ConnId)) {
         let mut memory = self.lock();
         memory.connected.entry(client.key.clone()).or_insert((at, client.since_ms));
         memory.take(&client.key);
     }
 
-    pub(crate) fn disconnect(&self, client: &ClientTag, at: (CoreId, ConnId)) {
+    pub(crate) fn record_disconnect(&self, client: &ClientTag, at: (CoreId, ConnId)) {
         let connected = &mut self.lock().connected;
         if connected.get(&client.key).is_some_and(|(newest, _)| *newest == at) {
             connected.remove(&client.key);
-            shrink(connected);
+            shrink_if_sparse(connected);
         }
     }
 
     /// Handles claims that ended with their connection, oldest first. If the client has already reconnected, as it does
     /// when it notices a dead connection before the relay does, returns them as an offer. Otherwise remembers them.
-    pub(crate) fn lapse(&self, client: &ClientTag, sessions: &[&str], now_ms: u64) -> Option<ClaimOffer> {
+    pub(crate) fn save_or_offer_claims(
+        &self,
+        client: &ClientTag,
+        sessions: &[&str],
+        now_ms: u64,
+    ) -> Option<ClaimOffer> {
         // Only the newest claims can be kept, so the work under the lock does not depend on how many there were.
         let mut bytes = 0;
         let kept = sessions.iter().rev().take_while(|session| {
@@ -234,7 +239,7 @@ impl LapsedClaims {
 
     /// Forgets a claim that the client has made again, on any relay of the cluster.
     #[cfg(feature = "cluster")]
-    pub(crate) fn forget(&self, client: &ClientTag, session: &str) {
+    pub(crate) fn remove_claim(&self, client: &ClientTag, session: &str) {
         let mut memory = self.lock();
         if let Some(mut claims) = memory.take(&client.key) {
             claims.remove(session);
@@ -245,7 +250,7 @@ impl LapsedClaims {
     /// Returns all remembered claims, for the snapshot.
     pub(crate) fn save(&self) -> Vec<SavedClaims> {
         let memory = self.lock();
-        let saved = memory.waiting.ages_from(0).filter_map(|(_, key)| {
+        let saved = memory.waiting.iter_by_age_from(0).filter_map(|(_, key)| {
             let claims = memory.waiting.get(key)?;
             let sessions = claims.names().map(str::to_owned).collect();
             Some(SavedClaims { key: key.to_owned(), until_ms: claims.until_ms, sessions })
@@ -269,7 +274,7 @@ impl LapsedClaims {
 mod tests {
     use super::*;
 
-    fn at(slot: u32) -> (CoreId, ConnId) {
+    fn connection_at(slot: u32) -> (CoreId, ConnId) {
         (CoreId(0), ConnId { slot, generation: 0 })
     }
 
@@ -281,27 +286,30 @@ mod tests {
     fn claims_are_returned_once_and_expire_also_across_a_snapshot() {
         let before = LapsedClaims::default();
         for instance in ["early", "late"] {
-            assert_eq!(before.lapse(&client(instance, 0), &["a", "b"], 1000), None);
+            assert_eq!(before.save_or_offer_claims(&client(instance, 0), &["a", "b"], 1000), None);
         }
         let after = LapsedClaims::default();
         after.load(&before.save());
-        assert_eq!(after.connect(&client("early", 5), at(1), 1000 + KEEP_MS - 1).1, ["a".into(), "b".into()]);
-        assert_eq!(after.connect(&client("early", 6), at(2), 2000).1, []);
-        assert_eq!(after.connect(&client("late", 5), at(3), 1000 + KEEP_MS).1, []);
+        assert_eq!(
+            after.record_connection(&client("early", 5), connection_at(1), 1000 + KEEP_MS - 1).1,
+            ["a".into(), "b".into()]
+        );
+        assert_eq!(after.record_connection(&client("early", 6), connection_at(2), 2000).1, []);
+        assert_eq!(after.record_connection(&client("late", 5), connection_at(3), 1000 + KEEP_MS).1, []);
         assert_eq!(after.lock().bytes, 0);
     }
 
     #[test]
     fn only_a_newer_connection_is_offered_the_claims() {
         let claims = LapsedClaims::default();
-        claims.connect(&client("i", 50), at(1), 50);
-        assert_eq!(claims.lapse(&client("i", 60), &["later"], 70), None);
-        let offer = ClaimOffer { to: at(1), client: client("i", 40), sessions: vec!["earlier".into()] };
-        assert_eq!(claims.lapse(&client("i", 40), &["earlier"], 70), Some(offer));
+        claims.record_connection(&client("i", 50), connection_at(1), 50);
+        assert_eq!(claims.save_or_offer_claims(&client("i", 60), &["later"], 70), None);
+        let offer = ClaimOffer { to: connection_at(1), client: client("i", 40), sessions: vec!["earlier".into()] };
+        assert_eq!(claims.save_or_offer_claims(&client("i", 40), &["earlier"], 70), Some(offer));
     }
 
     #[test]
-    fn parts_of_the_identity_cannot_be_shifted_into_each_other() {
+    fn client_tags_differ_even_if_their_concatenated_parts_are_equal() {
         assert_ne!(ClientTag::new(Some("token:a"), "b", "c", 0), ClientTag::new(Some("token:ab"), "", "c", 0));
         assert_ne!(ClientTag::new(None, "ab", "c", 0), ClientTag::new(None, "a", "bc", 0));
     }
@@ -312,11 +320,11 @@ mod tests {
         let names: Vec<String> = (0..100).map(|number| format!("{number:010000}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         for instance in 0..40 {
-            claims.lapse(&client(&instance.to_string(), 0), &names, 0);
+            claims.save_or_offer_claims(&client(&instance.to_string(), 0), &names, 0);
             assert!(claims.lock().bytes <= BYTES_MAX);
         }
-        assert_eq!(claims.connect(&client("0", 1), at(0), 1).1, []);
-        let newest = claims.connect(&client("39", 1), at(1), 1).1;
+        assert_eq!(claims.record_connection(&client("0", 1), connection_at(0), 1).1, []);
+        let newest = claims.record_connection(&client("39", 1), connection_at(1), 1).1;
         assert_eq!((newest.len(), &*newest[24]), (25, names[99]));
     }
 }

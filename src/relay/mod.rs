@@ -4,10 +4,10 @@
 //!
 //! - [`ingest`] parses published events and sends them to the core that owns their session.
 //! - [`owner`] orders and buffers the events of this core's sessions.
-//! - [`reader`] delivers events to this core's consumers.
+//! - [`fanout`] delivers events to this core's consumers.
 //!
 //! The components communicate only through a FIFO message queue ([`RelayMailQueue`]), so the same code works whether
-//! they are on one core or on different cores. The [`party`] module keeps the state of WebSocket clients.
+//! they are on one core or on different cores. The [`websocket`] module keeps the state of WebSocket clients.
 //!
 //! This file implements [`Protocol`]. To publish an event, `on_turn` parses it, sends it to the core that owns its
 //! session, buffers it and queues it for consumers. The relay then evicts old sessions if there are too many, and
@@ -19,29 +19,30 @@ mod affinity;
 pub(crate) mod archive;
 pub mod buffer;
 pub mod capture;
+mod compat;
 pub(crate) mod cursor;
 pub(crate) mod directory;
 pub(crate) mod endpoints;
 mod erase;
 pub(crate) mod error;
 pub mod event;
-pub(crate) mod exchange;
+pub(crate) mod fanout;
 pub mod filter;
 pub(crate) mod frames;
 mod history;
 pub(crate) mod ingest;
 pub(crate) mod lapsed_claims;
 pub(crate) mod mail;
+pub(crate) mod mail_dispatch;
 pub(crate) mod owner;
-pub(crate) mod party;
 pub(crate) mod questions;
-pub(crate) mod reader;
 pub(crate) mod replay;
 pub mod shared;
-mod siblings;
+mod sibling_connections;
 #[cfg(test)]
 mod simulation;
-pub(crate) mod stream;
+pub(crate) mod stream_params;
+pub(crate) mod websocket;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -49,49 +50,49 @@ use std::sync::Arc;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Flow, Group, Message, MovedState, Post, Response, Verdict, WebSocketClose,
-    WebSocketRules, Who, Work,
+    Admits, ClientIdentity, ConnId, CoreId, Ending, Flow, Group, Message, MovedState, Post, Response, Verdict,
+    WebSocketClose, WebSocketRules, Work,
 };
 use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::body::BodyKind;
-use crate::protocol::by_conn::ByConn;
-use crate::protocol::inflow::{Inflow, InflowLimits};
+use crate::protocol::conn_map::ConnMap;
+use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal;
 use crate::protocol::routes::Path;
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::{Protocol, Refused, Request};
-use crate::wire::http1::answer::json_response;
 use crate::wire::http1::chunk::StreamFraming;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::affinity::Affinity;
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::event::Parser;
-use crate::relay::exchange::cluster::{self, CoreCluster};
 use crate::relay::frames::discovery::{self, AdvertisedStore};
 use crate::relay::history::{HistoryRequest, HistoryRequests};
-use crate::relay::ingest::allowance::Allowances;
-use crate::relay::ingest::session_cap::{OwedEvictions, SessionCap};
+use crate::relay::ingest::allowance::PublishAllowances;
+use crate::relay::ingest::session_cap::{PendingEvictions, SessionCap};
 use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_TURN, PostParseOutcome, backpressure};
 pub use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
+use crate::relay::mail_dispatch::cluster::{self, CoreCluster};
 use crate::relay::owner::Owner;
 // Exported for `benches/buffer.rs`.
 #[doc(hidden)]
 pub use crate::relay::directory::Directory;
-use crate::relay::party::parties::Parties;
-use crate::relay::party::roster::{ConnectionLists, ListRequest};
-use crate::relay::party::socket::{self, DeferredMessage};
-use crate::relay::party::window::ReplyWindows;
-use crate::relay::reader::Reader;
-use crate::relay::reader::consumers::REASON_SHUTDOWN;
-use crate::relay::reader::describe;
+use crate::relay::fanout::Fanout;
+use crate::relay::fanout::consumers::REASON_SHUTDOWN;
+use crate::relay::fanout::describe;
 pub use crate::relay::shared::Shared;
-use crate::relay::stream::SubscriptionLimits;
+use crate::relay::stream_params::SubscriptionLimits;
+use crate::relay::websocket::clients::WebSocketClients;
+use crate::relay::websocket::message_handling::{self, DeferredMessage};
+use crate::relay::websocket::reply_window::ReplyWindows;
+use crate::relay::websocket::roster::{ConnectionLists, ListRequest};
 
 #[cfg(fuzzing)]
 pub use {cursor::fuzzing::fuzz_cursor, history::fuzzing::fuzz_history_token};
@@ -111,15 +112,15 @@ pub struct Relay {
     ingest: Ingest,
     /// The response to a POST of one event.
     accepted_one: Response,
-    allowances: Allowances,
+    allowances: PublishAllowances,
     session_cap: SessionCap,
     owner: Owner,
-    inflow: Inflow<RelayMail>,
-    reader: Reader,
-    parties: Parties,
+    inflow: InboundQueue<RelayMail>,
+    reader: Fanout,
+    parties: WebSocketClients,
     windows: ReplyWindows,
     /// The principal of each connection whose latest request had a scoped token.
-    principals: ByConn<Arc<Principal>>,
+    principals: ConnMap<Arc<Principal>>,
     lists: ConnectionLists,
     histories: HistoryRequests,
     /// The `DELETE /history` requests that wait for their owners.
@@ -147,7 +148,8 @@ impl Relay {
     /// Creates the relay for `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        let pace = InflowLimits { work_per_iteration: shared.budgets.looks, large_bytes: shared.budgets.large_bytes };
+        let pace =
+            IterationLimits { work_per_iteration: shared.budgets.looks, large_bytes: shared.budgets.large_bytes };
         Self {
             core,
             websocket_rules: Arc::new(endpoints::websocket_rules(&shared.limits)),
@@ -156,12 +158,12 @@ impl Relay {
             affinity: Affinity::new(core, shared.owners.cores() > 1),
             ingest: Ingest::new(core, shared.owners.cores()),
             accepted_one: ingest::accepted_response(1),
-            allowances: Allowances::new(shared.limits.allowance_bytes()),
+            allowances: PublishAllowances::new(shared.limits.allowance_bytes()),
             session_cap: SessionCap::default(),
             owner: Owner::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
-            inflow: Inflow::new(pace),
-            reader: Reader::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
-            parties: Parties::new(Arc::clone(&shared), Arc::clone(&metrics)),
+            inflow: InboundQueue::new(pace),
+            reader: Fanout::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
+            parties: WebSocketClients::new(Arc::clone(&shared), Arc::clone(&metrics)),
             windows: ReplyWindows::default(),
             lists: ConnectionLists::new(Arc::clone(&shared)),
             histories: HistoryRequests::default(),
@@ -171,7 +173,7 @@ impl Relay {
             deferred: VecDeque::new(),
             throttled: BTreeMap::new(),
             parked: Vec::new(),
-            principals: ByConn::default(),
+            principals: ConnMap::default(),
             cluster: None,
             metrics,
             shared,
@@ -194,12 +196,13 @@ impl Relay {
     /// Parses this iteration's share of the POST bodies, and responds to those that are invalid or empty.
     fn parse_posts(&mut self, out: &mut dyn Post<RelayMail>) {
         // A cluster stores or refuses each POST on its own.
-        let may_merge = |owner| self.cluster.is_none() && backpressure::capacity(out, owner) == Admits::Everything;
+        let may_merge =
+            |owner| self.cluster.is_none() && backpressure::owner_capacity(out, owner) == Admits::Everything;
         let PostParseOutcome { refused, empty, largest } =
-            self.ingest.parse(&self.shared, &mut self.parser, &may_merge);
+            self.ingest.parse_posts(&self.shared, &mut self.parser, &may_merge);
         let out = out.outbox();
         self.inflow.record_processed(largest);
-        while let Some(body) = self.ingest.take_spent_body() {
+        while let Some(body) = self.ingest.take_parsed_body() {
             out.recycle_body(body);
         }
         for conn in empty {
@@ -232,19 +235,19 @@ impl Relay {
     ) -> Verdict {
         match endpoint {
             ActivityEndpoint::Discovery => {
-                let document = discovery::document(self.advertised_store());
+                let document = discovery::discovery_document(self.advertised_store());
                 Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
             }
             ActivityEndpoint::Publish => {
-                let home = self.ingest.take_home(conn);
-                if self.affinity.move_home(out.outbox(), conn, home, None) {
+                let home = self.ingest.take_publisher_affinity(conn);
+                if self.affinity.move_to_owner_core(out.outbox(), conn, home, None) {
                     return Verdict::Defer;
                 }
-                endpoints::publish(self.shared.limits.body_bytes_max, request.head)
+                endpoints::check_publish_request(self.shared.limits.body_bytes_max, request.head)
             }
             // The response begins once the owners have registered the subscription.
             ActivityEndpoint::Stream => {
-                match endpoints::subscription(
+                match endpoints::build_subscription(
                     &self.shared,
                     self.reader.consumers(),
                     conn,
@@ -252,11 +255,19 @@ impl Relay {
                     request,
                     principal,
                 ) {
-                    Ok(spec) if self.affinity.move_home(out.outbox(), conn, self.subscription_home(&spec), None) => {
+                    Ok(spec)
+                        if self.affinity.move_to_owner_core(
+                            out.outbox(),
+                            conn,
+                            self.home_core_for_subscription(&spec),
+                            None,
+                        ) =>
+                    {
                         Verdict::Defer
                     }
                     Ok(spec) => {
-                        self.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
+                        self.reader
+                            .add_consumer(conn, Binding::Stream(StreamFraming::for_version(request.head.version)));
                         self.subscribe(out.outbox(), conn, spec);
                         Verdict::Later
                     }
@@ -264,11 +275,11 @@ impl Relay {
                 }
             }
             ActivityEndpoint::Socket if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) => {
-                Verdict::Respond(cluster::unavailable())
+                Verdict::Respond(cluster::cluster_unavailable_response())
             }
-            ActivityEndpoint::Socket => match endpoints::upgrade(&self.websocket_rules, request) {
+            ActivityEndpoint::Socket => match endpoints::upgrade_to_websocket(&self.websocket_rules, request) {
                 Ok(upgrade) => {
-                    self.parties.open(conn, out.out().time_of_day());
+                    self.parties.add(conn, out.out().time_of_day());
                     let hello_due = out.out().now().after(self.shared.limits.hello_time);
                     out.outbox().arm(conn, hello_due);
                     Verdict::Upgrade(upgrade)
@@ -277,12 +288,12 @@ impl Relay {
             },
             // The response is sent once every core has listed its connections.
             ActivityEndpoint::Connections => {
-                self.lists.ask(conn, ListRequest::Connections, None);
+                self.lists.queue_request(conn, ListRequest::Connections, None);
                 Verdict::Later
             }
-            ActivityEndpoint::Erase => self.erase(conn, request.target, principal),
+            ActivityEndpoint::Erase => self.begin_erasure(conn, request.target, principal),
             ActivityEndpoint::History | ActivityEndpoint::Questions => {
-                let limits = SubscriptionLimits::of(&self.shared.limits);
+                let limits = SubscriptionLimits::from_limits(&self.shared.limits);
                 let parsed = match endpoint {
                     ActivityEndpoint::History => HistoryRequest::parse(request.target, limits, principal),
                     _ => HistoryRequest::parse_questions(request.target, limits, principal, self.shared.control),
@@ -304,10 +315,10 @@ impl Relay {
 impl Relay {
     fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
         let mut budget = PARSE_BYTES_PER_TURN;
-        while !self.deferred.is_empty() && !self.inflow.had_large() && budget > 0 {
+        while !self.deferred.is_empty() && !self.inflow.has_processed_large_item() && budget > 0 {
             self.parse_deferred_message(out, &mut budget);
         }
-        if self.ingest.has_jobs() && !self.inflow.had_large() {
+        if self.ingest.has_posts_to_parse() && !self.inflow.has_processed_large_item() {
             self.parse_posts(out);
         }
     }
@@ -316,12 +327,12 @@ impl Relay {
     fn send_requests(&mut self, out: &mut dyn Post<RelayMail>) {
         // Subscriptions must reach the owners before events that were read after them.
         self.send_outgoing(out);
-        self.send_posts(out);
+        self.send_post_batches(out);
         self.flush_websocket_events(out);
         // Commands follow the events, because an event may make the claim that routes a command.
         self.sent.append(&mut self.commands);
         let subscriptions =
-            |conn| self.reader.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subs().len());
+            |conn| self.reader.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subscriptions().len());
         self.lists.advance(&mut self.sent, &self.parties, &subscriptions);
         if self.histories.can_start() {
             self.histories.start(out.outbox(), &mut self.sent, &self.shared.owners, self.owner.timeline());
@@ -332,12 +343,12 @@ impl Relay {
     /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's reader.
     fn run_owner(&mut self, out: &mut dyn Post<RelayMail>) {
         let now = out.out().now();
-        if !self.inflow.had_large() {
-            self.owner.note_time(now, out.out().time_of_day());
+        if !self.inflow.has_processed_large_item() {
+            self.owner.set_time(now, out.out().time_of_day());
             let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
             self.inflow.record_processed(largest);
         }
-        if self.owner.questions_due().is_some_and(|due| due.is_due(now)) {
+        if self.owner.question_maintenance_deadline().is_some_and(|due| due.is_due(now)) {
             self.owner.maintain_questions(out.out());
         }
         self.send_outgoing(out);
@@ -357,31 +368,31 @@ impl Relay {
         }
         // A withdrawal must not overtake the event that made the claim.
         self.flush_websocket_events(out);
-        self.parties.end_claims(&mut self.sent);
+        self.parties.withdraw_scheduled_claims(&mut self.sent);
         self.enforce_session_limit(out);
-        if self.owner.has_evicted() {
+        if self.owner.has_evictions_to_report() {
             self.report_active_evictions(out.outbox());
         }
         self.send_outgoing(out);
     }
 
     /// Renews the work budget, reports the backlog, and resumes the parked WebSockets that may publish again.
-    fn prepare_next_turn(&mut self, out: &mut dyn Post<RelayMail>) {
+    fn prepare_next_iteration(&mut self, out: &mut dyn Post<RelayMail>) {
         // The budget is renewed here because `on_mail` already spends from it before the next `on_turn`.
-        self.inflow.begin_turn();
+        self.inflow.begin_iteration();
         self.report_backlog(out.outbox());
-        self.resume_parked(out);
+        self.resume_parked_websockets(out);
     }
 
     /// Returns whether another iteration can make progress without new input.
     fn can_continue(&self, out: &dyn Post<RelayMail>) -> bool {
-        let has_input = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_jobs();
+        let has_input = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_posts_to_parse();
         let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start();
         if has_input || has_work || self.lists.has_work() || !self.parties.is_idle() {
             return true;
         }
         // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
-        let is_blocked = self.ingest.has_ready() || !self.parked.is_empty();
+        let is_blocked = self.ingest.has_batches_to_send() || !self.parked.is_empty();
         is_blocked && self.websocket_capacity(out) == Admits::Everything
     }
 }
@@ -423,7 +434,7 @@ impl Protocol for Relay {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        refusal::refused_response(refused)
+        refusal::rejection_response(refused)
     }
 
     fn health(&self, members: &mut ObjectWriter) {
@@ -435,27 +446,27 @@ impl Protocol for Relay {
             party.describe(members);
         }
         if let Some(consumer) = self.reader.subscriptions().consumer(conn) {
-            members.number("subscriptions", consumer.subs().len() as u64);
+            members.number("subscriptions", consumer.subscriptions().len() as u64);
             if in_full {
-                members.raw("subscribed", &describe::subscriptions(self.reader.consumers(), conn));
+                members.raw("subscribed", &describe::subscriptions_json(self.reader.consumers(), conn));
             }
         }
     }
 
     fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
-        self.owner.sessions(count_max, take);
+        self.owner.list_sessions(count_max, take);
     }
 
     fn session(&self, name: &str) -> Option<Vec<u8>> {
-        self.owner.session(name)
+        self.owner.describe_session(name)
     }
 
     fn dismiss(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        self.reader.dismiss(out.outbox(), conn);
+        self.reader.close_gracefully(out.outbox(), conn);
     }
 
     fn on_token_lapse(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, lapse: TokenLapse) {
-        self.reader.end_access(out.outbox(), conn, lapse);
+        self.reader.close_for_lapsed_token(out.outbox(), conn, lapse);
     }
 
     fn group(&self) -> Group {
@@ -465,8 +476,8 @@ impl Protocol for Relay {
     fn next_deadline(&self) -> Option<Deadline> {
         let earlier =
             |one: Option<Deadline>, other| one.zip(other).map(|(one, other)| one.min(other)).or(one).or(other);
-        let own = earlier(self.allowances.next_at(), self.reader.next_deadline());
-        let own = earlier(own, self.owner.questions_due());
+        let own = earlier(self.allowances.retry_deadline(), self.reader.next_deadline());
+        let own = earlier(own, self.owner.question_maintenance_deadline());
         self.cluster.as_ref().map_or(own, |cluster| earlier(own, cluster.next_deadline()))
     }
 
@@ -477,7 +488,7 @@ impl Protocol for Relay {
         // A lower session limit requires evictions now. Every core schedules them, because a core that still uses the
         // old limit schedules none for the sessions that it creates.
         self.session_cap
-            .push(OwedEvictions { owed: shared.sessions().saturating_sub(limits.sessions_max), answer: None });
+            .push(PendingEvictions { owed: shared.sessions().saturating_sub(limits.sessions_max), answer: None });
         // A delay that was computed from the previous rates may be far too long now.
         self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
         self.set_shared(shared);
@@ -486,7 +497,7 @@ impl Protocol for Relay {
     // ── Called by the engine ──
 
     fn on_body(&mut self, _out: &mut dyn Post<RelayMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        self.ingest.begin(conn, BodyKind::of_tag(tag), body, self.principals.get(conn).cloned());
+        self.ingest.begin_post(conn, BodyKind::from_tag(tag), body, self.principals.get(conn).cloned());
     }
 
     fn on_message(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -495,15 +506,15 @@ impl Protocol for Relay {
 
     fn on_alarm(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
         if self.parties.get(conn).is_some_and(|party| party.hello.is_none()) {
-            socket::refuse_hello(out.outbox(), conn, socket::HELLO_TIMEOUT);
+            message_handling::reject_hello(out.outbox(), conn, message_handling::HELLO_TIMEOUT);
         } else {
             self.deferred.extend(self.throttled.remove(&conn));
-            self.check_silence(out, conn);
+            self.check_client_silence(out, conn);
         }
     }
 
     fn on_drained(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        self.reader.on_drained(out.outbox(), &mut self.sent, conn);
+        self.reader.on_write_queue_drained(out.outbox(), &mut self.sent, conn);
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
@@ -511,15 +522,15 @@ impl Protocol for Relay {
     }
 
     fn on_gone(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, _ending: Ending) {
-        self.lists.forget(conn);
-        self.histories.forget(conn);
+        self.lists.cancel_request(conn);
+        self.histories.remove_connection(conn);
         self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
         self.on_client_disconnected(out.out(), conn);
         self.announce_disconnect(conn);
-        self.parties.on_gone(conn);
-        self.windows.forget(conn);
+        self.parties.on_closed(conn);
+        self.windows.remove(conn);
         if self.throttled.remove(&conn).is_some() {
-            self.report_unpublished(conn);
+            self.report_dropped_throttled_event(conn);
         }
         self.principals.remove(conn);
         if let Some(cluster) = &mut self.cluster {
@@ -528,11 +539,11 @@ impl Protocol for Relay {
     }
 
     fn on_move_out(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) -> MovedState {
-        self.move_out(out.outbox(), conn)
+        self.detach_connection(out.outbox(), conn)
     }
 
     fn on_move_in(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, state: MovedState) {
-        self.move_in(out.out(), conn, state);
+        self.adopt_connection(out.out(), conn, state);
     }
 
     fn on_drain(&mut self, out: &mut dyn Post<RelayMail>) {
@@ -544,18 +555,18 @@ impl Protocol for Relay {
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
-        self.receive(out, from, mail);
+        self.receive_mail(out, from, mail);
         self.report_backlog(out.outbox());
     }
 
     /// Runs the phases of one event loop iteration. They follow the path of an event, so that a small event whose owner
     /// is this core is parsed, buffered, delivered and acknowledged within one iteration.
     fn on_turn(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
-        self.allowances.begin_turn();
+        self.allowances.begin_iteration();
         // First, so that an outage refuses waiting POSTs before more of their batches are sent.
         let cluster_has_work = self.cluster.is_some() && self.poll_cluster(out) == Work::Left;
         // Queued deliveries get the budget before new input does, because a large one can start only on a full budget.
-        self.process_reader_queue(out);
+        self.process_fanout_queue(out);
         self.parse_input(out);
         // Before the owner runs, so that it handles this core's own requests in this iteration.
         self.send_requests(out);
@@ -565,15 +576,15 @@ impl Protocol for Relay {
         // After the flush, which may disconnect slow consumers, and after the owner has acknowledged its batches.
         self.end_claims_and_evict(out);
         // Last, because the backlog and the backpressure depend on all the work above.
-        self.prepare_next_turn(out);
+        self.prepare_next_iteration(out);
         if cluster_has_work || self.can_continue(out) { Work::Left } else { Work::Idle }
     }
 
-    fn who(&self, conn: ConnId) -> Who {
+    fn who(&self, conn: ConnId) -> ClientIdentity {
         let hello = self.parties.get(conn).and_then(|party| party.hello.as_ref());
-        Who {
-            agent: hello.and_then(|hello| hello.agent()),
-            filter: describe::first_filter(self.reader.consumers(), conn),
+        ClientIdentity {
+            agent: hello.and_then(|hello| hello.agent_excerpt()),
+            filter: describe::first_filter_excerpt(self.reader.consumers(), conn),
         }
     }
 
@@ -595,7 +606,7 @@ impl Protocol for Relay {
     }
 
     fn on_end(self) {
-        self.owner.end();
+        self.owner.stop();
     }
 
     /// Closes streams and WebSockets for shutdown, a limited number per call.
@@ -620,7 +631,10 @@ impl Relay {
 
     fn check_empty(&self) {
         assert!(self.is_quiescent(), "a request is still waiting for a response");
-        assert!(self.shared.remembers_nothing(), "subscriptions or claims are still counted after all clients left");
+        assert!(
+            self.shared.has_no_reserved_bytes(),
+            "subscriptions or claims are still counted after all clients left"
+        );
         assert!(self.parties.all().is_empty() && self.parked.is_empty(), "connections remain after all clients left");
         self.windows.check_empty();
         self.owner.check_empty();

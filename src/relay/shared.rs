@@ -24,10 +24,10 @@ use crate::wire::json::ObjectWriter;
 
 use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
-use crate::relay::mail::spare::SpareBatches;
+use crate::relay::mail::batch_pool::BatchPool;
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::claims::UnclaimedSessions;
-use crate::relay::siblings::SiblingTable;
+use crate::relay::sibling_connections::SiblingTable;
 use budgets::Budgets;
 use owner_status::{CacheAligned, OwnerStatus};
 
@@ -64,11 +64,11 @@ pub struct Counts {
     pub(crate) streams: AtomicUsize,
     /// The number of WebSocket clients that have sent a hello.
     pub parties: AtomicUsize,
-    /// The number of gap checks that wait for a session's next event (`reader/replay.rs`).
+    /// The number of gap checks that wait for a session's next event (`fanout/replay.rs`).
     pub judgements: AtomicUsize,
     /// The memory used for hellos, subscriptions and claims, limited by `AEP_SUBSCRIPTION_BYTES`.
     remembered_bytes: CacheAligned<AtomicUsize>,
-    /// The memory of replays that does not keep new subscriptions out (`reader/consumers/memory.rs`).
+    /// The memory of replays that does not keep new subscriptions out (`fanout/consumers/memory_budget.rs`).
     replay_bytes: CacheAligned<AtomicUsize>,
     /// Throttles the warning that this limit is reached.
     refusals: LogThrottle,
@@ -86,13 +86,13 @@ pub struct Counts {
     stored_sessions: AtomicU64,
     owners: Box<[OwnerStatus]>,
     /// Indexed by core.
-    spare_batches: Box<[SpareBatches]>,
+    spare_batches: Box<[BatchPool]>,
     pub(crate) lapsed_claims: LapsedClaims,
     pub(crate) unclaimed: UnclaimedSessions,
     pub(crate) siblings: SiblingTable,
 }
 
-/// The error detail for a request that [`Shared::refuses_to_remember`] rejects.
+/// The error detail for a request that [`Shared::should_reject_reservation`] rejects.
 pub const REMEMBERS_TOO_MUCH: &str =
     "AEP_SUBSCRIPTION_BYTES: the relay's memory for subscriptions is full; try again later";
 
@@ -132,7 +132,7 @@ impl Shared {
                 sessions: CacheAligned(AtomicIsize::new(0)),
                 stored_sessions: AtomicU64::new(0),
                 owners: (0..cores).map(|_| OwnerStatus::default()).collect(),
-                spare_batches: (0..cores).map(|_| SpareBatches::default()).collect(),
+                spare_batches: (0..cores).map(|_| BatchPool::default()).collect(),
                 lapsed_claims: LapsedClaims::default(),
                 unclaimed: UnclaimedSessions::default(),
                 siblings: SiblingTable::default(),
@@ -154,18 +154,18 @@ impl Shared {
 
     /// Records that a hello, subscription or claim now uses `after` bytes instead of `before`. `metrics` belongs to the
     /// connection's core.
-    pub fn remember(&self, metrics: &CoreMetrics, before: usize, after: usize) {
-        recount(&self.counts.remembered_bytes, metrics, before, after);
+    pub fn update_reserved_bytes(&self, metrics: &CoreMetrics, before: usize, after: usize) {
+        update_byte_total(&self.counts.remembered_bytes, metrics, before, after);
     }
 
     /// Records that a replay now uses `after` bytes instead of `before`. They do not keep new subscriptions out.
-    pub(crate) fn charge_replay(&self, metrics: &CoreMetrics, before: usize, after: usize) {
-        recount(&self.counts.replay_bytes, metrics, before, after);
+    pub(crate) fn update_replay_bytes(&self, metrics: &CoreMetrics, before: usize, after: usize) {
+        update_byte_total(&self.counts.replay_bytes, metrics, before, after);
     }
 
     /// Returns whether a replay that grows by `more` bytes would exceed `AEP_SUBSCRIPTION_BYTES`.
-    pub(crate) fn replays_too_much(&self, more: usize) -> bool {
-        self.remembers_too_much(self.counts.replay_bytes.load(Ordering::Relaxed).saturating_add(more))
+    pub(crate) fn would_exceed_replay_limit(&self, more: usize) -> bool {
+        self.would_exceed_subscription_limit(self.counts.replay_bytes.load(Ordering::Relaxed).saturating_add(more))
     }
 
     /// Returns whether replays use so much memory that a connection may not begin many at once.
@@ -175,19 +175,19 @@ impl Shared {
 
     /// Returns whether `more` additional bytes would exceed `AEP_SUBSCRIPTION_BYTES`.
     #[must_use]
-    pub fn remembers_too_much(&self, more: usize) -> bool {
+    pub fn would_exceed_subscription_limit(&self, more: usize) -> bool {
         self.counts.remembered_bytes.load(Ordering::Relaxed).saturating_add(more) > self.limits.remembered_bytes_max
     }
 
-    /// Checks [`Shared::remembers_too_much`] for a new subscription or hello. If the limit is exceeded, logs a warning
+    /// Checks [`Shared::would_exceed_subscription_limit`] for a new subscription or hello. If the limit is exceeded, logs a warning
     /// at most once a minute.
     #[must_use]
-    pub fn refuses_to_remember(&self, more: usize, now: Now) -> bool {
-        self.refuses_beyond(0, more, now)
+    pub fn should_reject_reservation(&self, more: usize, now: Now) -> bool {
+        self.should_reject_with_headroom(0, more, now)
     }
 
-    /// Like [`Shared::refuses_to_remember`], but lets the total exceed the limit by `headroom` bytes.
-    pub(crate) fn refuses_beyond(&self, headroom: usize, more: usize, now: Now) -> bool {
+    /// Like [`Shared::should_reject_reservation`], but lets the total exceed the limit by `headroom` bytes.
+    pub(crate) fn should_reject_with_headroom(&self, headroom: usize, more: usize, now: Now) -> bool {
         let total = self.counts.remembered_bytes.load(Ordering::Relaxed).saturating_add(more);
         let refuses = total > self.limits.remembered_bytes_max.saturating_add(headroom);
         if refuses && let Some(times) = self.counts.refusals.record(now) {
@@ -201,13 +201,13 @@ impl Shared {
     }
 
     #[cfg(test)]
-    pub(in crate::relay) fn remembers_nothing(&self) -> bool {
+    pub(in crate::relay) fn has_no_reserved_bytes(&self) -> bool {
         [&self.counts.remembered_bytes, &self.counts.replay_bytes]
             .iter()
             .all(|bytes| bytes.load(Ordering::Relaxed) == 0)
     }
 
-    pub(crate) fn spare_batches(&self, core: CoreId) -> &SpareBatches {
+    pub(crate) fn spare_batches(&self, core: CoreId) -> &BatchPool {
         &self.counts.spare_batches[usize::from(core.0)]
     }
 
@@ -268,24 +268,24 @@ impl Shared {
     /// Publishes the tick of a core's least recently written session to the other cores.
     pub fn publish_oldest(&self, core: CoreId, tick: Option<u64>) {
         if let Some(status) = self.counts.owners.get(usize::from(core.0)) {
-            status.set_oldest(tick);
+            status.set_oldest_tick(tick);
         }
     }
 
-    pub(crate) fn status(&self, owner: CoreId) -> &OwnerStatus {
+    pub(crate) fn owner_status(&self, owner: CoreId) -> &OwnerStatus {
         &self.counts.owners[usize::from(owner.0)]
     }
 
     /// Returns the core that has the least recently written session, and that session's tick.
     #[must_use]
     pub fn oldest(&self) -> Option<(CoreId, u64)> {
-        self.oldest_of(None, None)
+        self.oldest_for_principal(None, None)
     }
 
     /// Returns the core and tick of the least recently written session on any core but `except`.
     #[must_use]
     pub fn oldest_elsewhere(&self, except: CoreId) -> Option<(CoreId, u64)> {
-        self.oldest_of(None, Some(except))
+        self.oldest_for_principal(None, Some(except))
     }
 
     pub(crate) fn principals(&self) -> &Arc<PrincipalTable> {
@@ -295,24 +295,24 @@ impl Shared {
     /// Returns the core and tick of the session that the session limit must evict next.
     pub(crate) fn next_session_to_evict(&self) -> Option<(CoreId, u64)> {
         let (table, capacity) = (self.principals(), self.limits.sessions_max);
-        let heaviest = table.heaviest(BufferLimit::Sessions, capacity, None);
+        let heaviest = table.principal_to_evict_from(BufferLimit::Sessions, capacity, None);
         if let Some(heaviest) = &heaviest
-            && let Some((core, tick)) = table.substitute(heaviest, BufferLimit::Sessions, capacity)
+            && let Some((core, tick)) = table.session_to_evict_instead(heaviest, BufferLimit::Sessions, capacity)
         {
             return Some((CoreId(core as u16), tick));
         }
-        self.oldest_of(heaviest.as_deref(), None)
+        self.oldest_for_principal(heaviest.as_deref(), None)
     }
 
     /// Returns the core and tick of the least recently written session of one principal or of all.
-    pub(crate) fn oldest_of(
+    pub(crate) fn oldest_for_principal(
         &self,
         principal: Option<&PrincipalUsage>,
         except: Option<CoreId>,
     ) -> Option<(CoreId, u64)> {
         let oldest = |core: CoreId, status: &OwnerStatus| match principal {
-            Some(principal) => principal.oldest.on(usize::from(core.0)).map(|(tick, _)| tick),
-            None => status.oldest(),
+            Some(principal) => principal.oldest.for_core(usize::from(core.0)).map(|(tick, _)| tick),
+            None => status.oldest_tick(),
         };
         (0u16..)
             .map(CoreId)
@@ -324,7 +324,7 @@ impl Shared {
 }
 
 /// Changes a share of `total`, and of the core's gauge, from `before` to `after` bytes.
-fn recount(total: &AtomicUsize, metrics: &CoreMetrics, before: usize, after: usize) {
+fn update_byte_total(total: &AtomicUsize, metrics: &CoreMetrics, before: usize, after: usize) {
     if after > before {
         metrics.remembered_bytes.raise((after - before) as u64);
         total.fetch_add(after - before, Ordering::Relaxed);

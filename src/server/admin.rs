@@ -7,11 +7,11 @@ use std::time::{Duration, SystemTime};
 use super::reload::ConfigReloader;
 use super::shutdown::ShutdownControl;
 use crate::admin::AdminListener;
-use crate::admin::watched::{AllAdminMail, Steerable, WatchedRelay};
+use crate::admin::relay_handles::{AllAdminMail, RelayControl, RelayHandles};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::{Engine, EngineConfig, Port, StartError};
 use crate::gateway::openapi::DescribedListener;
-use crate::gateway::{Absent, Gateway, GatewayConfig, LiveSettings, Protocols};
+use crate::gateway::{DisabledProtocol, Gateway, GatewayConfig, LiveSettings, Protocols};
 use crate::limits::Limits;
 use crate::ops::auth::{Access, Token};
 use crate::ops::config::{AdminSettings, Config, ReloadError};
@@ -31,7 +31,7 @@ pub(super) struct AdminControls {
     pub(super) accounts: Option<AccountsHandle>,
 }
 
-impl Steerable for AdminControls {
+impl RelayControl for AdminControls {
     fn drain(&self, spread: Option<Duration>) {
         self.shutdown.begin(spread);
     }
@@ -41,19 +41,19 @@ impl Steerable for AdminControls {
     }
 
     fn log_through(&self, filter: Option<&str>) {
-        log::refilter(filter.unwrap_or(&self.reloader.config().log));
+        log::set_filter(filter.unwrap_or(&self.reloader.config().log));
     }
 
     fn authorization(&self) -> Option<String> {
-        self.reloader.config().full_access().map(Token::authorization)
+        self.reloader.config().full_access_token().map(Token::authorization)
     }
 
     fn settings(&self) -> Vec<Vec<u8>> {
-        self.reloader.settings()
+        self.reloader.settings_json()
     }
 
     fn reloads(&self) -> Vec<Vec<u8>> {
-        self.reloader.history()
+        self.reloader.history_json()
     }
 }
 
@@ -94,11 +94,11 @@ pub(super) fn start(
 ) -> Result<AdminEngine, StartError> {
     let mut passed = passed.into_iter();
     let port = passed.next().map_or(Port::At(admin.address.clone()), Port::Given);
-    let engine = EngineConfig { port, cores: 1, limits: limits(admin), is_watched: false };
+    let engine = EngineConfig { port, cores: 1, limits: listener_limits(admin), is_watched: false };
     let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(passed)?;
     let (accounts, reloader) = (steering.accounts.clone(), Arc::clone(&steering.reloader));
-    let bound = bound.with_tls(steering.reloader.tls().filter(|_| config.tls.admin));
-    let watched = Arc::new(WatchedRelay {
+    let bound = bound.with_tls(steering.reloader.tls_config().filter(|_| config.tls.admin));
+    let watched = Arc::new(RelayHandles {
         pid: std::process::id(),
         cores: config.cores,
         metrics: metrics.clone(),
@@ -121,8 +121,8 @@ pub(super) fn start(
         // The admin listener serves a different page.
         page: false,
     };
-    let live = Arc::new(LiveSettings::new(gateway(config.admin_token.clone()), limits(admin)));
-    let (renewed, own_limits, core) = (Arc::clone(&live), limits(admin), bound.handle());
+    let live = Arc::new(LiveSettings::new(gateway(config.admin_token.clone()), listener_limits(admin)));
+    let (renewed, own_limits, core) = (Arc::clone(&live), listener_limits(admin), bound.handle());
     reloader.on_admin_token(move |token| {
         renewed.replace(gateway(Some(token)), own_limits.clone());
         core.reload();
@@ -130,14 +130,14 @@ pub(super) fn start(
     let (address, uses_tls) = (bound.address().clone(), bound.handle().uses_tls());
     let engine = bound.start(|_| {
         let listener = AdminListener::new(Arc::clone(&watched)).with_accounts(accounts.clone());
-        Gateway::new(Arc::clone(&live), Protocols::new(listener, Absent, Absent))
-            .with_description(DescribedListener::Admin { has_accounts: accounts.is_some() })
+        Gateway::new(Arc::clone(&live), Protocols::new(listener, DisabledProtocol, DisabledProtocol))
+            .with_openapi(DescribedListener::Admin { has_accounts: accounts.is_some() })
     })?;
     Ok(AdminEngine { engine: Some(engine), address, uses_tls })
 }
 
 /// Returns the admin listener's limits, which suit a few clients with small requests.
-fn limits(admin: &AdminSettings) -> Limits {
+fn listener_limits(admin: &AdminSettings) -> Limits {
     Limits {
         connections_max: admin.connections_max,
         head_bytes_max: 16 << 10,

@@ -11,8 +11,8 @@ use crate::cluster::ClusterThread;
 use crate::engine::Poster;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
+use crate::ops::health::RelayHealth;
 use crate::ops::metrics::CoreMetrics;
-use crate::ops::vitals::Vitals;
 use crate::relay::Relay;
 
 /// The cluster thread, if there is one. For a lone relay, the methods do nothing.
@@ -41,7 +41,7 @@ pub(super) fn join(
     relays: &mut [Relay],
     poster: Poster<AllMail>,
     metrics: Arc<CoreMetrics>,
-    vitals: &Arc<Vitals>,
+    vitals: &Arc<RelayHealth>,
     stop_requested: &AtomicBool,
 ) -> Result<ClusterMembership, String> {
     #[cfg(feature = "cluster")]

@@ -13,12 +13,12 @@ use crate::engine::Poster;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::{CoreMetrics, Metrics};
-use crate::protocol::leased::TermMail;
+use crate::protocol::leased::LeaseTermMail;
 use crate::store::StoreError;
 use crate::store::accounts::handle::AccountsHandle;
-use crate::store::accounts::question::AccountsTold;
+use crate::store::accounts::query::AccountsMessage;
 use crate::store::accounts::{AccountsConfig, OpenAccounts};
-use crate::store::push::{self, PushEnd, PushLimits};
+use crate::store::push::{self, PushJoinHandle, PushLimits};
 
 /// Names the metrics of the accounts thread.
 pub(super) const ACCOUNTS: &str = "accounts";
@@ -28,13 +28,13 @@ pub(super) const PUSH: &str = "push";
 const CLOSE_TIME: Duration = Duration::from_secs(2);
 
 /// The device relay before its accounts thread has started.
-pub(super) struct OpenDevices {
+pub(super) struct PreparedDeviceRelay {
     accounts: OpenAccounts,
     shared: DevicesShared,
-    push: Option<PushEnd>,
+    push: Option<PushJoinHandle>,
 }
 
-impl OpenDevices {
+impl PreparedDeviceRelay {
     /// Opens the account database and starts the push thread, if the device relay is enabled.
     pub(super) fn open(config: &Config, metrics: &Metrics) -> Result<Option<Self>, StoreError> {
         let limits = &config.limits.devices;
@@ -46,7 +46,7 @@ impl OpenDevices {
         let open = if config.failover.includes_devices { OpenAccounts::open_for_standby } else { OpenAccounts::open };
         let accounts = open(&accounts)?;
         let (topic, handle) = (config.push_topic.clone(), Some(accounts.handle()));
-        let start = |url| push::start_with(url, topic, handle, PushLimits::default(), metrics.thread(PUSH));
+        let start = |url| push::start_with_options(url, topic, handle, PushLimits::default(), metrics.thread(PUSH));
         let (handle, push) = config.push_url.as_deref().map(start).transpose()?.unzip();
         let shared = DevicesShared::new(limits.clone(), config.cores, metrics.clone(), handle, Secrets::default());
         Ok(Some(Self { accounts, shared, push }))
@@ -65,15 +65,15 @@ impl OpenDevices {
         authority: Arc<Authority>,
     ) -> Result<(DeviceBuilder, DeviceThreads), StoreError> {
         let Self { mut accounts, shared, push } = self;
-        accounts.check_jwts_with(Box::new(move |account, jwt_id| authority.policy().allows_account(account, jwt_id)));
+        accounts.set_jwt_check(Box::new(move |account, jwt_id| authority.policy().allows_account(account, jwt_id)));
         // The closure must not hold `shared`, because the push thread ends only when its last handle is dropped.
         let owners = shared.owners;
         let send = move |message| {
             let core = match &message {
-                AccountsTold::Answer(core, ..) => *core,
-                AccountsTold::Revoked(user, _) => owners.owner_of(user.0.as_bytes()),
+                AccountsMessage::Answer(core, ..) => *core,
+                AccountsMessage::Revoked(user, _) => owners.owner_of(user.0.as_bytes()),
             };
-            poster.send_fanout(core, OneOf::Third(TermMail { term: None, mail: api::mail_of(message) }));
+            poster.send_fanout(core, OneOf::Third(LeaseTermMail { term: None, mail: api::to_device_mail(message) }));
         };
         let handle = accounts.handle();
         accounts.start(&address.to_string(), metrics, send)?;
@@ -102,7 +102,7 @@ impl DeviceBuilder {
 
 /// The threads that outlive the cores at shutdown.
 pub(super) struct DeviceThreads {
-    push: Option<PushEnd>,
+    push: Option<PushJoinHandle>,
     accounts: AccountsHandle,
 }
 

@@ -1,10 +1,10 @@
 //! Runs the session transport and the device relay only while this relay holds its store's lease.
 //!
-//! The lease thread (`keeper.rs`) takes, renews and releases the lease. For each term it starts a second thread
+//! The lease thread (`lease_keeper.rs`) takes, renews and releases the lease. For each term it starts a second thread
 //! (`term.rs`), which loads the store, hands the protocols to the cores and then writes the store. Renewals therefore
 //! never wait for a load or a commit.
 
-mod keeper;
+mod lease_keeper;
 mod report;
 mod term;
 
@@ -22,11 +22,11 @@ use crate::devices::Devices;
 use crate::engine::{Engine, Poster, spawn};
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
-use crate::protocol::leased::{Leasable, Leased, TermOffer};
+use crate::protocol::leased::{Leasable, LeaseTermOffer, LeasedProtocol};
 use crate::sessions::Sessions;
 use crate::store::backup::DELIVERY_FILE;
 use crate::store::leased::{SqlError, StoreLease, StoreLocation};
-use keeper::LeaseKeeper;
+use lease_keeper::LeaseKeeper;
 use report::LeaseReporter;
 use term::TermRunner;
 
@@ -70,7 +70,7 @@ fn open_lease(
         Err(SqlError::Unreachable(why)) => vec![format!("cannot reach the database at {variable}: {why}")],
         Err(SqlError::Failed(why)) => return Err(format!("cannot use the database at {variable}: {why}")),
     };
-    warnings.extend(ignored_file(config));
+    warnings.extend(ignored_file_warning(config));
     Ok(Some((lease, warnings)))
 }
 
@@ -79,7 +79,7 @@ pub(super) fn check(config: &Config) -> Result<Vec<String>, String> {
     Ok(open_lease(config, StoreLease::check)?.map(|(_, warnings)| warnings).unwrap_or_default())
 }
 
-fn ignored_file(config: &Config) -> Option<String> {
+fn ignored_file_warning(config: &Config) -> Option<String> {
     let file = config.data_dir.join(DELIVERY_FILE);
     (config.session_database().is_some() && file.exists()).then(|| {
         format!(
@@ -93,8 +93,8 @@ fn ignored_file(config: &Config) -> Option<String> {
 /// The lease, and the channels to the cores, before the cores have started.
 pub(super) struct Failover {
     lease: StoreLease,
-    sessions: Vec<Sender<TermOffer<Sessions>>>,
-    devices: Option<(DeviceBuilder, Vec<Sender<TermOffer<Devices>>>)>,
+    sessions: Vec<Sender<LeaseTermOffer<Sessions>>>,
+    devices: Option<(DeviceBuilder, Vec<Sender<LeaseTermOffer<Devices>>>)>,
     stop: (Sender<Duration>, Receiver<Duration>),
 }
 
@@ -111,20 +111,20 @@ impl Failover {
     }
 
     /// Returns the channel that makes the relay give up the lease. A message is how long requests may still take.
-    pub(super) fn stopper(&self) -> Sender<Duration> {
+    pub(super) fn stop_sender(&self) -> Sender<Duration> {
         self.stop.0.clone()
     }
 
     /// Puts the session transport under the lease, and returns its standby for each core.
-    pub(super) fn add_sessions(&mut self, cores: usize) -> Vec<Leased<Sessions>> {
-        let (offers, standbys) = standbys(cores);
+    pub(super) fn add_sessions(&mut self, cores: usize) -> Vec<LeasedProtocol<Sessions>> {
+        let (offers, standbys) = create_standbys(cores);
         self.sessions = offers;
         standbys
     }
 
     /// Puts the device relay under the lease, and returns its standby for each core.
-    pub(super) fn add_devices(&mut self, builder: DeviceBuilder, cores: usize) -> Vec<Leased<Devices>> {
-        let (offers, standbys) = standbys(cores);
+    pub(super) fn add_devices(&mut self, builder: DeviceBuilder, cores: usize) -> Vec<LeasedProtocol<Devices>> {
+        let (offers, standbys) = create_standbys(cores);
         self.devices = Some((builder, offers));
         standbys
     }
@@ -160,8 +160,8 @@ impl Failover {
     }
 }
 
-fn standbys<P: Leasable>(cores: usize) -> (Vec<Sender<TermOffer<P>>>, Vec<Leased<P>>) {
-    (0..cores).map(|_| unbounded()).map(|(sender, offers)| (sender, Leased::standby(offers))).unzip()
+fn create_standbys<P: Leasable>(cores: usize) -> (Vec<Sender<LeaseTermOffer<P>>>, Vec<LeasedProtocol<P>>) {
+    (0..cores).map(|_| unbounded()).map(|(sender, offers)| (sender, LeasedProtocol::standby(offers))).unzip()
 }
 
 /// Returns the address at which `aep-relay dlq` on another machine can reach this relay.

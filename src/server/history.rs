@@ -17,7 +17,7 @@ use crate::ops::metrics::Metrics;
 use crate::relay::archive::{ArchiveWorker, import, label};
 use crate::relay::{Relay, Shared};
 use crate::store::StoreError;
-use crate::store::history::{HISTORY_FILE, HistoryAbsence, HistoryDatabase, RetentionLimits};
+use crate::store::history::{DisabledRun, HISTORY_FILE, HistoryDatabase, RetentionLimits};
 
 /// Names the history thread and its metrics.
 pub(super) const HISTORY: &str = "history";
@@ -25,11 +25,11 @@ pub(super) const HISTORY: &str = "history";
 /// Locks and opens the database, if history is on.
 pub(super) fn open(config: &Config) -> Result<Option<HistoryDatabase>, StoreError> {
     let limits = config.history.map(|history| RetentionLimits { bytes: history.bytes as u64, age: history.age });
-    limits.map(|limits| HistoryDatabase::open(&config.data_dir, limits, &mut label::labeller())).transpose()
+    limits.map(|limits| HistoryDatabase::open(&config.data_dir, limits, &mut label::label_extractor())).transpose()
 }
 
 /// Notes beside an unused history that it will lack this process's events.
-pub(super) fn begin_absence(config: &Config, relays: &mut [Relay]) -> Option<HistoryAbsence> {
+pub(super) fn begin_history_gap(config: &Config, relays: &mut [Relay]) -> Option<DisabledRun> {
     // A demo's events are not meant for the history.
     #[cfg(feature = "client")]
     if matches!(config.command, Some(crate::ops::config::CliCommand::Demo)) {
@@ -39,15 +39,15 @@ pub(super) fn begin_absence(config: &Config, relays: &mut [Relay]) -> Option<His
         return None;
     }
     let process = relays.first_mut()?.owner_mut().timeline().id();
-    HistoryAbsence::record(&config.data_dir, process).unwrap_or_else(|error| {
+    DisabledRun::record(&config.data_dir, process).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot record that the history is off; delete history.db before you turn it on again");
         None
     })
 }
 
 /// Makes up for the runs without the history. A snapshot has supplied the events of the processes in `imported`.
-fn end_absence(database: &mut HistoryDatabase, imported: &[u64]) {
-    if database.end_absence(imported) {
+fn end_history_gap(database: &mut HistoryDatabase, imported: &[u64]) {
+    if database.import_disabled_runs(imported) {
         tracing::warn!(
             "the relay has run without its history, so consumers that resume an earlier cursor get a gap notice"
         );
@@ -69,7 +69,7 @@ pub(super) fn start(
         import_snapshot(&mut database, path, config, shared)
             .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))?;
     }
-    end_absence(&mut database, &[]);
+    end_history_gap(&mut database, &[]);
     let mut worker = ArchiveWorker::attach(database, relays, Arc::clone(shared), metrics.thread_features(HISTORY))
         .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
     let cannot_start = |error| format!("cannot start the history thread: {error}");
@@ -91,7 +91,7 @@ fn import_snapshot(
 ) -> Result<(), Box<dyn Error>> {
     // Temporary buffers take the whole snapshot, whatever the limits are now.
     let unlimited = u32::MAX as usize;
-    let replay_bytes_max = config.limits.replay_bytes_max.saturating_add(snapshot::size(path).saturating_mul(16));
+    let replay_bytes_max = config.limits.replay_bytes_max.saturating_add(snapshot::file_size(path).saturating_mul(16));
     let limits =
         Limits { buffer_events_max: unlimited, sessions_max: unlimited, replay_bytes_max, ..config.limits.clone() };
     let buffers = Arc::new(Shared::new(limits, 1, false));
@@ -100,8 +100,8 @@ fn import_snapshot(
     let mut relays = [Relay::new(CoreId(0), buffers, Arc::default())];
     if snapshot::restore(path, &mut relays, &shared.counts.lapsed_claims, false) {
         let processes: Vec<u64> = relays[0].owner_mut().timeline().processes().map(|(id, _)| id).collect();
-        let events = import::import(database, &relays, now_ms())?;
-        end_absence(database, &processes);
+        let events = import::import_buffered_events(database, &relays, now_ms())?;
+        end_history_gap(database, &processes);
         if events > 0 {
             tracing::info!(events, "snapshot imported into the history");
             // An empty snapshot, as a relay with a history writes it, does not replace the copy that a crash has left.

@@ -4,15 +4,15 @@ use std::{io, thread};
 
 use tracing::{info, warn};
 
-use crate::engine::Bound;
+use crate::engine::BoundEngine;
 use crate::engine::service::Mail;
 use crate::ops::platform::{is_linux, read_proc};
 
 /// Applies `AEP_IO_URING`, where `None` stands for `auto`.
-pub(super) fn choose<M: Mail>(engine: &mut Bound<M>, setting: Option<bool>) {
+pub(super) fn apply_setting<M: Mail>(engine: &mut BoundEngine<M>, setting: Option<bool>) {
     match setting {
         Some(false) => info!("socket writes use send(): AEP_IO_URING is off"),
-        None if may_be_filtered() => {
+        None if may_have_seccomp_filter() => {
             info!(
                 "socket writes use send(): a seccomp filter is active and may forbid io_uring; if the filter \
                  allows io_uring, set AEP_IO_URING=on"
@@ -28,7 +28,7 @@ pub(super) fn choose<M: Mail>(engine: &mut Bound<M>, setting: Option<bool>) {
 
 /// Creates the rings on a short-lived thread. Closing a ring interrupts the thread that created it, which would fail a
 /// blocking call in the host of an embedded relay with `EINTR`.
-fn create_rings<M: Mail>(engine: &mut Bound<M>) -> io::Result<()> {
+fn create_rings<M: Mail>(engine: &mut BoundEngine<M>) -> io::Result<()> {
     if !is_linux() {
         return Err(io::Error::other("it requires Linux"));
     }
@@ -40,7 +40,7 @@ fn create_rings<M: Mail>(engine: &mut Bound<M>) -> io::Result<()> {
 
 /// Returns whether a seccomp filter may apply. A process cannot read its filter, and the filter can answer any probe,
 /// including the `fork` for one, by killing it.
-fn may_be_filtered() -> bool {
+fn may_have_seccomp_filter() -> bool {
     let Some(status) = read_proc("self/status") else { return is_linux() };
     status.lines().filter_map(|line| line.strip_prefix("Seccomp:")).any(|mode| mode.trim() != "0")
 }

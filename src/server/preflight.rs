@@ -16,7 +16,7 @@ use crate::store::history::HISTORY_FILE;
 
 /// Checks the data directory and the snapshot path. Returns a warning if the directory is unusable but not needed.
 pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
-    let warning = if databases(config).next().is_some() {
+    let warning = if database_files(config).next().is_some() {
         check_data_directory(config)?;
         None
     } else {
@@ -24,8 +24,9 @@ pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
     };
     if let Some(path) = &config.snapshot {
         let checked = check_file(config, path, fs::FileType::is_file);
-        checked
-            .map_err(|error| unusable("AEP_SNAPSHOT", path, &error, "choose a regular file in a writable directory"))?;
+        checked.map_err(|error| {
+            unusable_path_message("AEP_SNAPSHOT", path, &error, "choose a regular file in a writable directory")
+        })?;
     }
     Ok(warning)
 }
@@ -37,13 +38,15 @@ pub(super) fn check_sockets(config: &Config) -> Result<(), String> {
     for (setting, address) in [("AEP_LISTEN", config.address())].into_iter().chain(admin).chain(reload) {
         let ListenAddress::Unix(path) = address else { continue };
         let checked = SocketAddr::from_pathname(&path).and_then(|_| check_file(config, &path, FileTypeExt::is_socket));
-        checked.map_err(|error| unusable(setting, &path, &error, "choose a socket path in a writable directory"))?;
+        checked.map_err(|error| {
+            unusable_path_message(setting, &path, &error, "choose a socket path in a writable directory")
+        })?;
     }
     Ok(())
 }
 
 /// Returns the databases that the relay will open in the data directory.
-fn databases(config: &Config) -> impl Iterator<Item = &'static str> {
+fn database_files(config: &Config) -> impl Iterator<Item = &'static str> {
     let has_accounts = config.limits.devices.on && config.database_url.is_none();
     let has_sessions = config.limits.sessions && config.session_database().is_none();
     let files =
@@ -57,10 +60,12 @@ fn check_data_directory(config: &Config) -> Result<(), String> {
     let is_missing = |path: &Path| fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let existing = directory.ancestors().find(|path| !is_missing(path)).unwrap_or(Path::new("."));
     check_writable(existing)
-        .map_err(|error| unusable("AEP_DATA_DIR", directory, &error, "choose a writable directory"))?;
-    for path in databases(config).map(|name| directory.join(name)).filter(|path| !is_missing(path)) {
+        .map_err(|error| unusable_path_message("AEP_DATA_DIR", directory, &error, "choose a writable directory"))?;
+    for path in database_files(config).map(|name| directory.join(name)).filter(|path| !is_missing(path)) {
         let opened = File::options().read(true).write(true).open(&path);
-        opened.map_err(|error| unusable("AEP_DATA_DIR", &path, &error, "check the file's owner and permissions"))?;
+        opened.map_err(|error| {
+            unusable_path_message("AEP_DATA_DIR", &path, &error, "check the file's owner and permissions")
+        })?;
     }
     Ok(())
 }
@@ -70,7 +75,7 @@ fn check_file(config: &Config, path: &Path, is_expected: fn(&fs::FileType) -> bo
     let path = path::absolute(path)?;
     let data_directory = path::absolute(&config.data_dir)?;
     let is_created_at_startup =
-        |path: &Path| databases(config).next().is_some() && data_directory.starts_with(path) && !path.exists();
+        |path: &Path| database_files(config).next().is_some() && data_directory.starts_with(path) && !path.exists();
     if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") || is_created_at_startup(&path) {
         return Err(io::Error::other("the path is a directory"));
     }
@@ -91,6 +96,6 @@ fn check_writable(directory: &Path) -> io::Result<()> {
     }
 }
 
-fn unusable(setting: &str, path: &Path, error: &io::Error, advice: &str) -> String {
+fn unusable_path_message(setting: &str, path: &Path, error: &io::Error, advice: &str) -> String {
     format!("cannot use {} ({setting}): {error}; {advice}", path.display())
 }

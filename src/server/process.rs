@@ -14,7 +14,7 @@ use super::{ShutdownReport, StartedRelay, auth, reload_socket, start};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::Outcome;
 use crate::ops::config::Config;
-use crate::ops::log::{self, Lines};
+use crate::ops::log::{self, LogQueue};
 use crate::ops::machine::reserve_descriptor_table;
 use crate::ops::relay_url::RelayUrl;
 use crate::ops::shutdown;
@@ -50,7 +50,7 @@ pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Res
 
 fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
     if let Err(error) = auth::check(&config) {
-        log::say(format_args!("aep-relay: {error}"));
+        log::write_unfiltered(format_args!("aep-relay: {error}"));
         return ExitCode::from(2);
     }
     let started = Arc::new(SignalTargets::new());
@@ -67,14 +67,14 @@ fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String,
         requested.store(true, Ordering::Relaxed);
         ended.wait().0.begin(None);
     };
-    let running = shutdown::on_signals(on_stop, on_hangup)
+    let running = shutdown::install_signal_handlers(on_stop, on_hangup)
         .map_err(|error| format!("cannot install signal handlers: {error}").into())
         .and_then(|()| start_with_reload_socket(config, &stop_requested));
     match running.and_then(|running| Ok((on_ready(running.engine.address())?, running))) {
         Ok((message, running)) => announce_and_wait(running, &started, &message),
         Err(error) => {
             // Printed at any log level, because the operator must learn why the process did not start.
-            log::say(format_args!("aep-relay: {error}"));
+            log::write_unfiltered(format_args!("aep-relay: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -91,30 +91,32 @@ fn start_with_reload_socket(config: Config, stop_requested: &AtomicBool) -> Resu
 /// Prints the startup message and `message`, and serves until the relay has shut down.
 fn announce_and_wait(running: StartedRelay, started: &SignalTargets, message: &str) -> ExitCode {
     // A thread writes the message, so that the relay serves even if standard output is closed or never read.
-    let stdout = match Lines::to(io::stdout(), "boot-line") {
+    let stdout = match LogQueue::spawn(io::stdout(), "boot-line") {
         Ok(stdout) => stdout,
         Err(error) => {
-            log::say(format_args!("aep-relay: cannot start a thread: {error}; check ulimit -u and free memory"));
+            log::write_unfiltered(format_args!(
+                "aep-relay: cannot start a thread: {error}; check ulimit -u and free memory"
+            ));
             return ExitCode::FAILURE;
         }
     };
     let startup = startup_message(&running.reloader.config(), running.engine.address());
     stdout.push(format!("{startup}\n").as_bytes());
     if let Some(admin) = &running.admin {
-        let url = RelayUrl::of_listener(&admin.address().to_string()).with_tls(admin.uses_tls());
+        let url = RelayUrl::from_listen_address(&admin.address().to_string()).with_tls(admin.uses_tls());
         stdout.push(format!("admin on {url}\n").as_bytes());
     }
     if !message.is_empty() {
         stdout.push(message.as_bytes());
     }
-    running.shutdown.manager.ready(&startup);
+    running.shutdown.manager.notify_ready(&startup);
     let _only_once = started.set((Arc::clone(&running.shutdown), Arc::clone(&running.reloader)));
     let engine = running.shutdown.engine.clone();
     let ShutdownReport { outcome, snapshot } = running.wait();
     stdout.flush();
     match outcome {
         Outcome::Drained => {
-            match engine.cut_in_drain() {
+            match engine.drain_disconnect_count() {
                 0 => tracing::info!(target: LOG_TARGET, "all connections drained; exiting"),
                 connections => tracing::warn!(
                     target: LOG_TARGET,
@@ -136,8 +138,11 @@ fn announce_and_wait(running: StartedRelay, started: &SignalTargets, message: &s
 
 fn startup_message(config: &Config, address: &ListenAddress) -> String {
     let cores = if config.cores == 1 { "1 core".to_owned() } else { format!("{} cores", config.cores) };
-    let control =
-        if config.full_access().is_some() { "control enabled" } else { "watch-only: set AEP_TOKEN to enable control" };
+    let control = if config.full_access_token().is_some() {
+        "control enabled"
+    } else {
+        "watch-only: set AEP_TOKEN to enable control"
+    };
     let address = match address {
         // Shows the host as it was configured, such as `localhost`.
         ListenAddress::Inet(address) if address.ip() == config.host.ip() => {
@@ -145,6 +150,6 @@ fn startup_message(config: &Config, address: &ListenAddress) -> String {
         }
         _ => address.to_string(),
     };
-    let address = RelayUrl::of_listener(&address).with_tls(config.limits.tls);
+    let address = RelayUrl::from_listen_address(&address).with_tls(config.limits.tls);
     format!("aep-relay on {address} ({cores}, {control})")
 }

@@ -5,18 +5,18 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::SystemTime;
 
-use super::manager::ServiceManager;
+use super::systemd::ServiceManager;
 use super::tls::ServerTls;
 use super::{auth, gateway_config};
 use crate::engine::EngineHandle;
 use crate::gateway::LiveSettings;
-use crate::gateway::guard::tokens::AuthLink;
+use crate::gateway::guard::tokens::SharedAuth;
 use crate::ops::auth::Token;
-use crate::ops::config::files::FileGroup;
+use crate::ops::config::watched_files::FileGroup;
 use crate::ops::config::{Config, ConfigError, ListedSetting, ReloadError};
 use crate::ops::log;
 use crate::ops::metrics::{Metrics, ReloadOutcome};
-use crate::protocol::moment::{date_time, milliseconds};
+use crate::protocol::moment::{format_rfc3339, unix_millis};
 use crate::wire::json::ObjectWriter;
 
 /// Names the metrics of reloads.
@@ -34,7 +34,7 @@ pub(super) struct ConfigReloader {
     /// The results of recent reloads as JSON, newest first.
     history: Mutex<VecDeque<Vec<u8>>>,
     live: Arc<LiveSettings>,
-    pub(super) auth: Arc<AuthLink>,
+    pub(super) auth: Arc<SharedAuth>,
     cores: EngineHandle,
     metrics: Metrics,
     tls: Option<ServerTls>,
@@ -60,7 +60,7 @@ impl ConfigReloader {
         tls: Option<ServerTls>,
         manager: ServiceManager,
     ) -> Self {
-        let auth = auth::link(&config, cores.clone(), &metrics);
+        let auth = auth::create_shared_auth(&config, cores.clone(), &metrics);
         let config = Mutex::new(Arc::new(config));
         Self {
             config,
@@ -82,7 +82,7 @@ impl ConfigReloader {
     }
 
     /// Returns the TLS configuration whose certificate reloads replace.
-    pub(super) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+    pub(super) fn tls_config(&self) -> Option<Arc<rustls::ServerConfig>> {
         self.tls.as_ref().map(ServerTls::config)
     }
 
@@ -98,18 +98,18 @@ impl ConfigReloader {
     /// # Errors
     /// The new configuration was refused, or the relay is draining. No setting has changed.
     pub(super) fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
-        self.manager.reloading();
-        let reloaded = self.try_reload(|config| config.read_anew().map(Some));
+        self.manager.notify_reloading();
+        let reloaded = self.try_reload(|config| config.reload().map(Some));
         auth::refetch_keys(&self.auth);
-        self.manager.reloaded();
+        self.manager.notify_reloaded();
         self.report(&reloaded);
         reloaded
     }
 
     /// Applies the given files, unless they have changed again. Reports a change, but leaves an error to the caller.
-    pub(super) fn renew(&self, groups: &[&FileGroup]) -> Result<(), ReloadError> {
+    pub(super) fn reload_changed_files(&self, groups: &[&FileGroup]) -> Result<(), ReloadError> {
         let changed = self.try_reload(|config| {
-            let read = config.read_renewed(groups);
+            let read = config.reload_changed_files(groups);
             // A file that has changed meanwhile may be half-written.
             if groups.iter().all(|group| group.is_current()) { read.map(Some) } else { Ok(None) }
         })?;
@@ -131,7 +131,7 @@ impl ConfigReloader {
 
     /// Logs, counts and remembers the result of a reload.
     fn report(&self, reloaded: &Result<Vec<&'static str>, ReloadError>) {
-        let (outcome, summary) = summary(reloaded);
+        let (outcome, summary) = summarize_reload(reloaded);
         self.metrics.thread(RELOAD).config_reloads.increment(outcome);
         match outcome {
             ReloadOutcome::Applied => tracing::info!("configuration reloaded: {summary}"),
@@ -144,7 +144,7 @@ impl ConfigReloader {
 
     fn add_to_history(&self, outcome: ReloadOutcome, summary: &str) {
         let mut members = ObjectWriter::with_capacity(96);
-        members.string("at", &date_time(milliseconds(SystemTime::now())));
+        members.string("at", &format_rfc3339(unix_millis(SystemTime::now())));
         members.string("outcome", outcome.word());
         members.string("said", summary);
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
@@ -153,12 +153,12 @@ impl ConfigReloader {
     }
 
     /// Returns the results of recent reloads as JSON, newest first.
-    pub(super) fn history(&self) -> Vec<Vec<u8>> {
+    pub(super) fn history_json(&self) -> Vec<Vec<u8>> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 
     /// Returns each current setting as JSON.
-    pub(super) fn settings(&self) -> Vec<Vec<u8>> {
+    pub(super) fn settings_json(&self) -> Vec<Vec<u8>> {
         let json = |setting: &ListedSetting| {
             let mut members = ObjectWriter::with_capacity(96);
             members.string("name", setting.name);
@@ -195,10 +195,10 @@ impl ConfigReloader {
             if let (Some(set), Some(token)) = (self.admin_token.get(), &config.admin_token) {
                 set.0(token.clone());
             }
-            self.metrics.relimit(&config.limits);
+            self.metrics.set_limits(&config.limits);
             // Reapplying an unchanged filter would cancel a temporary one from `aep-relay log`.
             if changed.contains(&"log") {
-                log::refilter(&config.log);
+                log::set_filter(&config.log);
             }
             config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
@@ -208,7 +208,7 @@ impl ConfigReloader {
 }
 
 /// Describes the result of a reload: the changed settings, or one line for each reason for the refusal.
-pub(super) fn summary(reloaded: &Result<Vec<&'static str>, ReloadError>) -> (ReloadOutcome, String) {
+pub(super) fn summarize_reload(reloaded: &Result<Vec<&'static str>, ReloadError>) -> (ReloadOutcome, String) {
     match reloaded {
         Ok(changed) if changed.is_empty() => (ReloadOutcome::Applied, "no setting has changed".to_owned()),
         Ok(changed) => (ReloadOutcome::Applied, changed.join(", ")),

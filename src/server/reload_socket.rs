@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::reload::{ConfigReloader, summary};
+use super::reload::{ConfigReloader, summarize_reload};
 use crate::engine::{listen_unix, spawn};
 use crate::ops::metrics::ReloadOutcome;
 
@@ -30,7 +30,7 @@ pub(super) fn serve(listener: UnixListener, reloader: Arc<ConfigReloader>) -> io
     let serve = move || {
         for client in listener.incoming() {
             match client {
-                Ok(client) => drop(answer(client, &reloader)),
+                Ok(client) => drop(handle_client(client, &reloader)),
                 // Without a free file descriptor, accepting again at once would spin.
                 Err(_) => std::thread::sleep(CLIENT_TIMEOUT),
             }
@@ -39,7 +39,7 @@ pub(super) fn serve(listener: UnixListener, reloader: Arc<ConfigReloader>) -> io
     spawn("reload-socket", serve).map(drop)
 }
 
-fn answer(mut client: UnixStream, reloader: &ConfigReloader) -> io::Result<()> {
+fn handle_client(mut client: UnixStream, reloader: &ConfigReloader) -> io::Result<()> {
     client.set_read_timeout(Some(CLIENT_TIMEOUT))?;
     client.set_write_timeout(Some(CLIENT_TIMEOUT))?;
     let mut request = [0; REQUEST.len()];
@@ -47,7 +47,7 @@ fn answer(mut client: UnixStream, reloader: &ConfigReloader) -> io::Result<()> {
     if request != REQUEST {
         return Ok(());
     }
-    let (outcome, summary) = summary(&reloader.reload());
+    let (outcome, summary) = summarize_reload(&reloader.reload());
     write!(client, "{}\n{summary}", outcome.word())
 }
 

@@ -12,13 +12,13 @@ use crate::engine::Poster;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::{CoreMetrics, Metrics};
-use crate::protocol::leased::{Leased, TermMail};
+use crate::protocol::leased::{LeaseTermMail, LeasedProtocol};
 use crate::protocol::moment::Moment;
 use crate::sessions::Sessions;
 use crate::sessions::event::TypeRule;
 use crate::sessions::mail::SessionMail;
 use crate::sessions::owner::SEQUENCES_RESERVED;
-use crate::sessions::recovery::recover_at;
+use crate::sessions::recovery::recover_with_state;
 use crate::sessions::shared::{DedupLimits, SessionsShared};
 use crate::store::leased::LeasedStore;
 use crate::store::{OpenStore, StoreError, StoreHandle};
@@ -40,10 +40,10 @@ impl SessionCores {
             return Ok(None);
         }
         let (store, recovered) = OpenStore::open(&config.data_dir, SEQUENCES_RESERVED)?;
-        let state = store.state(DedupLimits::of(&config.core_settings).entries_max)?;
-        let mut cores = empty_cores(config, metrics, &store.handle());
+        let state = store.load_state(DedupLimits::from_settings(&config.core_settings).entries_max)?;
+        let mut cores = create_empty_transports(config, metrics, &store.handle());
         let at = Moment { now: Now(0), time: SystemTime::now() };
-        recover_at(|take| store.each_pending(take), recovered, state, &mut cores, at)?;
+        recover_with_state(|take| store.each_pending(take), recovered, state, &mut cores, at)?;
         Ok(Some(Self { store, tls: config.limits.tls, cores }))
     }
 
@@ -53,14 +53,14 @@ impl SessionCores {
         address: &ListenAddress,
         poster: Poster<AllMail>,
         metrics: Arc<CoreMetrics>,
-    ) -> Result<(Vec<Leased<Sessions>>, JoinHandle<()>), StoreError> {
+    ) -> Result<(Vec<LeasedProtocol<Sessions>>, JoinHandle<()>), StoreError> {
         let answer = move |core, answer| {
-            poster.send_fanout(core, OneOf::Second(TermMail { term: None, mail: SessionMail::Store(answer) }))
+            poster.send_fanout(core, OneOf::Second(LeaseTermMail { term: None, mail: SessionMail::Store(answer) }))
         };
         // The dead letter commands read the address from the lock file.
         let scheme = if self.tls && matches!(address, ListenAddress::Inet(_)) { "https://" } else { "" };
         let thread = self.store.start(&format!("{scheme}{address}"), metrics, answer)?;
-        Ok((self.cores.into_iter().map(Leased::Always).collect(), thread))
+        Ok((self.cores.into_iter().map(LeasedProtocol::Always).collect(), thread))
     }
 }
 
@@ -71,17 +71,18 @@ pub(super) fn load(
     metrics: &Metrics,
     now: impl FnOnce() -> Now,
 ) -> Result<Vec<Sessions>, Box<dyn Error>> {
-    let (recovered, state) = store.recover(SEQUENCES_RESERVED, DedupLimits::of(&config.core_settings).entries_max)?;
-    let mut cores = empty_cores(config, metrics, &store.handle());
+    let (recovered, state) =
+        store.recover(SEQUENCES_RESERVED, DedupLimits::from_settings(&config.core_settings).entries_max)?;
+    let mut cores = create_empty_transports(config, metrics, &store.handle());
     let at = Moment { now: now(), time: SystemTime::now() };
-    recover_at(|take| store.each_pending(take), recovered, state, &mut cores, at)?;
+    recover_with_state(|take| store.for_each_pending(take), recovered, state, &mut cores, at)?;
     Ok(cores)
 }
 
-fn empty_cores(config: &Config, metrics: &Metrics, store: &StoreHandle) -> Vec<Sessions> {
+fn create_empty_transports(config: &Config, metrics: &Metrics, store: &StoreHandle) -> Vec<Sessions> {
     let types = if config.any_session_type { TypeRule::Open } else { TypeRule::Standard };
     let mut shared = SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone());
-    shared.dedup = DedupLimits::of(&config.core_settings);
+    shared.dedup = DedupLimits::from_settings(&config.core_settings);
     let shared = Arc::new(shared);
     shared.owners.every_core().map(|core| Sessions::new(core, Arc::clone(&shared), store.clone())).collect()
 }

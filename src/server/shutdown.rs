@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
-use super::manager::ServiceManager;
+use super::systemd::ServiceManager;
 use crate::engine::service::CoreId;
 use crate::engine::{EngineHandle, spawn};
-use crate::gateway::watch::{About, Inquiry, Selection};
+use crate::gateway::admin_queries::{AdminQuery, ConnectionFilter, QuerySubject};
 use crate::ops::config::Config;
+use crate::ops::health::{LifePhase, RelayHealth};
 use crate::ops::metrics::{ConnectionKind, CoreMetrics, Metrics};
-use crate::ops::vitals::{LifePhase, Vitals};
 
 /// How long requests in flight may delay the release of the lease.
 const HANDOVER_TIME: Duration = Duration::from_secs(1);
@@ -32,11 +32,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct ShutdownControl {
     pub(super) engine: EngineHandle,
-    pub(super) vitals: Arc<Vitals>,
+    pub(super) vitals: Arc<RelayHealth>,
     pub(super) manager: ServiceManager,
     metrics: Metrics,
     /// One channel per core. Empty if neither the admin listener nor `AEP_DRAIN_SPREAD` is set.
-    pub(super) inquiries: Vec<Sender<Inquiry>>,
+    pub(super) inquiries: Vec<Sender<AdminQuery>>,
     /// The default duration of a gradual shutdown.
     spread: Duration,
     delay: Duration,
@@ -52,7 +52,7 @@ impl ShutdownControl {
         metrics: &Metrics,
         manager: ServiceManager,
         handover: Option<Sender<Duration>>,
-    ) -> (Arc<Self>, Vec<Receiver<Inquiry>>) {
+    ) -> (Arc<Self>, Vec<Receiver<AdminQuery>>) {
         let spread = config.limits.drain_spread;
         let needs_inquiries = config.admin.is_some() || !spread.is_zero();
         let (inquiries, receivers) = (0..config.cores).filter(|_| needs_inquiries).map(|_| unbounded()).unzip();
@@ -62,7 +62,7 @@ impl ShutdownControl {
 
     /// Starts the shutdown, spread over `spread` or else the configured time. A repeated call starts the drain at once.
     pub(super) fn begin(self: &Arc<Self>, spread: Option<Duration>) {
-        if !self.vitals.enter(LifePhase::Draining) {
+        if !self.vitals.enter_phase(LifePhase::Draining) {
             return self.close(Duration::ZERO);
         }
         let (shutdown, spread) = (Arc::clone(self), spread.unwrap_or(self.spread));
@@ -91,14 +91,14 @@ impl ShutdownControl {
         }
         let gradual_shutdown = move || {
             shutdown.close_gradually(spread);
-            shutdown.stop();
+            shutdown.start_drain();
         };
         if spread.is_zero() || spawn("goodbyes", gradual_shutdown).is_err() {
-            self.stop();
+            self.start_drain();
         }
     }
 
-    fn stop(&self) {
+    fn start_drain(&self) {
         if !self.engine.is_draining() {
             tracing::info!(
                 connections = self.metrics.sum(CoreMetrics::open_connections),
@@ -106,7 +106,7 @@ impl ShutdownControl {
             );
         }
         // This starts the service manager's stop timeout.
-        self.manager.stopping();
+        self.manager.notify_stopping();
         self.engine.stop();
     }
 
@@ -134,18 +134,18 @@ impl ShutdownControl {
     }
 
     /// Makes a core close up to `left` connections of `kind`, starting at a random slot.
-    fn close_connections(&self, core: CoreId, inquiries: &Sender<Inquiry>, kind: ConnectionKind, mut left: usize) {
-        let which = Selection { kind: Some(kind), ..Selection::default() };
+    fn close_connections(&self, core: CoreId, inquiries: &Sender<AdminQuery>, kind: ConnectionKind, mut left: usize) {
+        let which = ConnectionFilter { kind: Some(kind), ..ConnectionFilter::default() };
         let slots = self.metrics.core(usize::from(core.0)).accepted.value().max(1);
         let mut from = u32::try_from(RandomState::new().hash_one(core) % slots).unwrap_or(0);
         // The second pass wraps around to the first slot.
         for _ in 0..2 {
             while left > 0 {
                 let (sender, answer) = mpsc::channel();
-                let about = About::Connections { which: which.clone(), from, limit: left, end: true };
+                let about = QuerySubject::Connections { which: which.clone(), from, limit: left, end: true };
                 let reply = Box::new(move |answer| drop(sender.send(answer)));
-                let _gone = inquiries.send(Inquiry { about, reply });
-                self.engine.rouse(core);
+                let _gone = inquiries.send(AdminQuery { about, reply });
+                self.engine.wake_core(core);
                 let Ok(answer) = answer.recv_timeout(RESPONSE_TIMEOUT) else { return };
                 left = left.saturating_sub(answer.rows.len());
                 match answer.next {

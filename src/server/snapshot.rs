@@ -63,7 +63,7 @@ pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
 pub(super) fn restore(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, will_serve: bool) -> bool {
     let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
     let loaded = File::open(path).and_then(|file| read(file, &mut owners, claims));
-    check_succession(&with_suffix(path, "started"), &mut owners, will_serve);
+    discard_superseded_cursors(&with_suffix(path, "started"), &mut owners, will_serve);
     match &loaded {
         Ok(SnapshotCounts { sessions, events }) if will_serve => info!(sessions, events, "snapshot restored"),
         Ok(_) => {}
@@ -76,7 +76,7 @@ pub(super) fn restore(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, 
 }
 
 /// Returns the snapshot's size in bytes, or 0 if there is none.
-pub(super) fn size(path: &Path) -> usize {
+pub(super) fn file_size(path: &Path) -> usize {
     fs::metadata(path).map_or(0, |file| usize::try_from(file.len()).unwrap_or(usize::MAX))
 }
 
@@ -101,11 +101,11 @@ pub(super) fn remove_copies_on_erasure(path: &Path, relays: &mut [Relay]) -> io:
 }
 
 /// Forgets the restored cursors if a later process has run since they were saved. Then records this process.
-fn check_succession(started: &Path, owners: &mut [&mut Owner], will_serve: bool) {
+fn discard_superseded_cursors(started: &Path, owners: &mut [&mut Owner], will_serve: bool) {
     let Some(timeline) = owners.first().map(|owner| Arc::clone(owner.timeline())) else { return };
-    let is_newest = match read_started(started) {
+    let is_newest = match read_process_marker(started) {
         // Earlier versions do not write the file, so the process need not be the snapshot's last one.
-        Ok(last) => timeline.processes().any(|(id, _)| last == started_line(id).as_bytes()),
+        Ok(last) => timeline.processes().any(|(id, _)| last == process_marker_line(id).as_bytes()),
         // The snapshot comes from an earlier version or from another machine.
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     };
@@ -113,13 +113,13 @@ fn check_succession(started: &Path, owners: &mut [&mut Owner], will_serve: bool)
         warn!(
             "the snapshot is not from the last relay that ran here, so consumers that resume a cursor get a gap notice"
         );
-        let timeline = Arc::new(timeline.continuing(Vec::new()));
+        let timeline = Arc::new(timeline.with_predecessors(Vec::new()));
         owners.iter_mut().for_each(|owner| owner.set_timeline(Arc::clone(&timeline)));
     }
     if !will_serve {
         return;
     }
-    if let Err(error) = write_started(started, timeline.id()) {
+    if let Err(error) = write_process_marker(started, timeline.id()) {
         warn!(
             %error,
             path = %started.display(),
@@ -128,21 +128,21 @@ fn check_succession(started: &Path, owners: &mut [&mut Owner], will_serve: bool)
     }
 }
 
-fn started_line(process: u64) -> String {
+fn process_marker_line(process: u64) -> String {
     format!("{process:012x}\n")
 }
 
-fn read_started(started: &Path) -> io::Result<Vec<u8>> {
+fn read_process_marker(started: &Path) -> io::Result<Vec<u8>> {
     let metadata = fs::metadata(started)?;
     // Opening a pipe could block forever.
     if metadata.is_file() && metadata.len() <= LAST_LINE_BYTES_MAX { fs::read(started) } else { Ok(Vec::new()) }
 }
 
 /// Replaces the file durably, because it must survive the power failure that makes an operator put a snapshot back.
-fn write_started(started: &Path, process: u64) -> io::Result<()> {
+fn write_process_marker(started: &Path, process: u64) -> io::Result<()> {
     let unfinished = with_suffix(started, "new");
     let mut file = create_private(&unfinished)?;
-    file.write_all(started_line(process).as_bytes())?;
+    file.write_all(process_marker_line(process).as_bytes())?;
     file.sync_all()?;
     fs::rename(unfinished, started)?;
     File::open(Path::new(".").join(started).parent().unwrap_or(started))?.sync_all()
@@ -174,13 +174,13 @@ fn write(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::R
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, create_private(&unfinished)?);
     let counts = encode(&mut file, directories, claims)?;
     file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-    set_aside(path)?;
+    rename_leftover_file(path)?;
     fs::rename(unfinished, path)?;
     Ok(counts)
 }
 
 /// Renames a file that startup has left at the snapshot's path, because it may be the only copy of its events.
-fn set_aside(path: &Path) -> io::Result<()> {
+fn rename_leftover_file(path: &Path) -> io::Result<()> {
     if !path.is_file() {
         return Ok(());
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
-use super::manager::ServiceManager;
+use super::systemd::ServiceManager;
 use crate::engine::service::CoreId;
 use crate::engine::{EngineHandle, spawn};
+use crate::ops::health::{LifePhase, RelayHealth, Watchdog};
 use crate::ops::metrics::{CoreMetrics, Metrics};
-use crate::ops::vitals::{LifePhase, Vitals, Watchdog};
 
 /// The number of checks between updates of the service's status text.
 const STATUS_EVERY: u32 = 10;
@@ -19,7 +19,7 @@ pub(super) fn start(
     engine: EngineHandle,
     metrics: Metrics,
     cores: usize,
-    vitals: Arc<Vitals>,
+    vitals: Arc<RelayHealth>,
     manager: ServiceManager,
 ) -> std::io::Result<Sender<()>> {
     let mut watchdog = Watchdog::new(cores);
@@ -28,19 +28,19 @@ pub(super) fn start(
     spawn("watchdog", move || {
         while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
             let look = |core| {
-                let is_alive = engine.rouse(CoreId(u16::try_from(core).unwrap_or(u16::MAX)));
+                let is_alive = engine.wake_core(CoreId(u16::try_from(core).unwrap_or(u16::MAX)));
                 is_alive.then(|| metrics.core(core).turns.value())
             };
-            for core in watchdog.look(&vitals, look) {
+            for core in watchdog.check_cores(&vitals, look) {
                 tracing::error!(
                     core,
                     "an event-loop thread is stuck; restart the relay if the thread does not recover"
                 );
             }
-            let hanging: Vec<usize> = vitals.hanging().collect();
+            let hanging: Vec<usize> = vitals.stuck_cores().collect();
             (0..cores).for_each(|core| metrics.core(core).hanging_cores.set(hanging.contains(&core).into()));
             if hanging.is_empty() {
-                manager.alive();
+                manager.ping_watchdog();
             }
             checks += 1;
             if checks.is_multiple_of(STATUS_EVERY) && vitals.phase() == LifePhase::Serving {

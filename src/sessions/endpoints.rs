@@ -3,15 +3,15 @@
 //! The gateway has checked the path, method and token. This module checks tenant grants, query parameters, and the
 //! body's type, encoding and size.
 
-pub(super) mod released;
+pub(super) mod released_routes;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::engine::service::{HttpFault, Response};
+use crate::engine::service::{HttpError, Response};
 use crate::ops::metrics;
-use crate::protocol::body::{BodyKind, BodyRefusal};
+use crate::protocol::body::{BodyKind, BodyRejection};
 use crate::protocol::principal::{Principal, TenantGrant};
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::{AccessRefusal, Refused, Request};
@@ -23,14 +23,14 @@ use super::event::EnvelopeVersion;
 use super::mail::SessionName;
 use super::mail::notice::StreamOptions;
 
-pub use released::SessionEndpoint;
+pub use released_routes::SessionEndpoint;
 
 /// The maximum length of a session, tenant or worker name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 /// The name of the default session.
 pub const LOCAL: &str = "local";
 /// The shortest and longest heartbeat interval. A request for 0 gets the longest.
-const HEARTBEATS_MS: [u64; 2] = [1000, 60_000];
+const HEARTBEAT_RANGE_MS: [u64; 2] = [1000, 60_000];
 
 /// A route of the session transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,31 +57,37 @@ pub(crate) const ROUTES: &[Path<SessionRoute>] = &[
         label: metrics::Endpoint::SessionEvents,
         methods: &[("GET", Auth::Token, SessionRoute::Stream), ("POST", Auth::Token, SessionRoute::Publish)],
     },
-    list("/aep/api/stats", &[("GET", Auth::Token, SessionRoute::Stats)]),
-    list("/aep/api/pending", &[("GET", Auth::Token, SessionRoute::List(AdminList::Pending))]),
-    list("/aep/api/subscriptions", &[("GET", Auth::Token, SessionRoute::List(AdminList::Subscriptions))]),
-    list("/aep/api/subscriptions/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Unsubscribe)]),
-    list("/aep/api/dlq", &[("GET", Auth::Token, SessionRoute::List(AdminList::DeadLetters))]),
-    list("/aep/api/dlq/{}/redrive", &[("POST", Auth::TokenOrForbidden, SessionRoute::Redrive)]),
-    list("/aep/api/dlq/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Drop)]),
+    admin_path("/aep/api/stats", &[("GET", Auth::Token, SessionRoute::Stats)]),
+    admin_path("/aep/api/pending", &[("GET", Auth::Token, SessionRoute::List(AdminList::Pending))]),
+    admin_path("/aep/api/subscriptions", &[("GET", Auth::Token, SessionRoute::List(AdminList::Subscriptions))]),
+    admin_path("/aep/api/subscriptions/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Unsubscribe)]),
+    admin_path("/aep/api/dlq", &[("GET", Auth::Token, SessionRoute::List(AdminList::DeadLetters))]),
+    admin_path("/aep/api/dlq/{}/redrive", &[("POST", Auth::TokenOrForbidden, SessionRoute::Redrive)]),
+    admin_path("/aep/api/dlq/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Drop)]),
 ];
 
-const fn list(pattern: &'static str, methods: &'static [(&'static str, Auth, SessionRoute)]) -> Path<SessionRoute> {
+const fn admin_path(
+    pattern: &'static str,
+    methods: &'static [(&'static str, Auth, SessionRoute)],
+) -> Path<SessionRoute> {
     Path { pattern, label: metrics::Endpoint::SessionAdmin, methods }
 }
 
 /// Returns the session that the query names, or a 400 response if a name is invalid.
-pub(super) fn session_of(target: Target<'_>) -> Result<SessionName, Response> {
-    let name = name_in(target, "session_id")?;
-    Ok(SessionName { name: name.unwrap_or_else(|| Arc::from(LOCAL)), tenant: name_in(target, "tenant_id")? })
+pub(super) fn parse_session_name(target: Target<'_>) -> Result<SessionName, Response> {
+    let name = parse_name_parameter(target, "session_id")?;
+    Ok(SessionName {
+        name: name.unwrap_or_else(|| Arc::from(LOCAL)),
+        tenant: parse_name_parameter(target, "tenant_id")?,
+    })
 }
 
 /// Returns the name that a query parameter gives, or a response with status 400 if it is not a valid name.
-pub(super) fn name_in(target: Target<'_>, parameter: &'static str) -> Result<Option<Arc<str>>, Response> {
+pub(super) fn parse_name_parameter(target: Target<'_>, parameter: &'static str) -> Result<Option<Arc<str>>, Response> {
     match target.first(parameter) {
         None => Ok(None),
-        Some(Ok(name)) if is_name(&name) => Ok(Some(Arc::from(name.as_ref()))),
-        Some(_) => Err(error::refusal(
+        Some(Ok(name)) if is_valid_name(&name) => Ok(Some(Arc::from(name.as_ref()))),
+        Some(_) => Err(error::error_response(
             400,
             format!("{parameter}: must be 1 to {NAME_BYTES_MAX} bytes of UTF-8 without control characters"),
         )),
@@ -89,22 +95,22 @@ pub(super) fn name_in(target: Target<'_>, parameter: &'static str) -> Result<Opt
 }
 
 /// Returns a stream's options, or a 400 response if one is invalid.
-pub(super) fn stream_options(target: Target<'_>) -> Result<StreamOptions, Response> {
-    let worker = name_in(target, "worker_id")?;
+pub(super) fn parse_stream_options(target: Target<'_>) -> Result<StreamOptions, Response> {
+    let worker = parse_name_parameter(target, "worker_id")?;
     let resumed = target.first("resume").filter(|_| worker.is_some()).map(|list| {
-        let sequences = list.ok().and_then(|list| sorted_sequences(&list));
-        sequences.ok_or_else(|| error::refusal(400, "resume: must list sequences separated by commas"))
+        let sequences = list.ok().and_then(|list| parse_sorted_sequences(&list));
+        sequences.ok_or_else(|| error::error_response(400, "resume: must list sequences separated by commas"))
     });
     let version = target.first("spec_version").map(|number| {
         number
             .ok()
-            .and_then(|number| EnvelopeVersion::of(&number))
-            .ok_or_else(|| error::refusal(400, "spec_version: must be 0.1 or 0.2"))
+            .and_then(|number| EnvelopeVersion::parse(&number))
+            .ok_or_else(|| error::error_response(400, "spec_version: must be 0.1 or 0.2"))
     });
     Ok(StreamOptions { worker, version: version.transpose()?, resumed: resumed.transpose()? })
 }
 
-fn sorted_sequences(list: &str) -> Option<Vec<u64>> {
+fn parse_sorted_sequences(list: &str) -> Option<Vec<u64>> {
     let mut sequences: Vec<_> = list.split_terminator(',').map(|one| one.parse().ok()).collect::<Option<_>>()?;
     sequences.sort_unstable();
     Some(sequences)
@@ -138,16 +144,16 @@ pub(super) fn granted_tenant<'a>(
 }
 
 /// Returns the session that the query names, within the granted tenant if there is one.
-pub(super) fn session_within(target: Target<'_>, tenant: Option<&str>) -> Result<SessionName, Response> {
-    let named = session_of(target)?;
+pub(super) fn parse_session_in_tenant(target: Target<'_>, tenant: Option<&str>) -> Result<SessionName, Response> {
+    let named = parse_session_name(target)?;
     Ok(SessionName { tenant: tenant.map(Arc::from).or(named.tenant), ..named })
 }
 
-pub(super) fn redrives_to_all(target: Target<'_>) -> Result<bool, Response> {
+pub(super) fn is_redrive_to_all(target: Target<'_>) -> Result<bool, Response> {
     match target.first("to") {
         None => Ok(false),
         Some(Ok(to)) if to == "all" => Ok(true),
-        Some(_) => Err(error::refusal(
+        Some(_) => Err(error::error_response(
             400,
             "to: use to=all to resend the dead letter to every matching subscription, or omit the parameter to resend \
              it to its original session",
@@ -156,32 +162,32 @@ pub(super) fn redrives_to_all(target: Target<'_>) -> Result<bool, Response> {
 }
 
 /// Returns whether `text` is a valid session, tenant or worker name.
-pub(super) fn is_name(text: &str) -> bool {
+pub(super) fn is_valid_name(text: &str) -> bool {
     !text.is_empty() && text.len() <= NAME_BYTES_MAX && !text.chars().any(char::is_control)
 }
 
 /// Returns the query's heartbeat interval, or a 400 response if it is not a whole number.
-pub(super) fn heartbeat_of(target: Target<'_>) -> Result<Option<Duration>, Response> {
+pub(super) fn parse_heartbeat_parameter(target: Target<'_>) -> Result<Option<Duration>, Response> {
     let Some(asked) = target.first("heartbeat_interval_ms") else { return Ok(None) };
-    let interval = asked.ok().as_deref().and_then(heartbeat);
+    let interval = asked.ok().as_deref().and_then(parse_heartbeat_interval);
     interval
         .map(Some)
-        .ok_or_else(|| error::refusal(400, "heartbeat_interval_ms: must be a whole number of milliseconds"))
+        .ok_or_else(|| error::error_response(400, "heartbeat_interval_ms: must be a whole number of milliseconds"))
 }
 
-/// Parses a heartbeat interval and clamps it to `HEARTBEATS_MS`.
-pub(super) fn heartbeat(milliseconds: &str) -> Option<Duration> {
+/// Parses a heartbeat interval and clamps it to `HEARTBEAT_RANGE_MS`.
+pub(super) fn parse_heartbeat_interval(milliseconds: &str) -> Option<Duration> {
     let digits = !milliseconds.is_empty() && milliseconds.bytes().all(|byte| byte.is_ascii_digit());
-    let [least, most] = HEARTBEATS_MS;
+    let [least, most] = HEARTBEAT_RANGE_MS;
     let asked = digits.then(|| milliseconds.parse().unwrap_or(u64::MAX))?;
     Some(Duration::from_millis(if asked == 0 { most } else { asked.clamp(least, most) }))
 }
 
 /// Checks the content type, encoding and size of a POST body. Fails with 415 or 413.
-pub(super) fn body_of(request: &Request<'_>, bytes_max: usize) -> Result<BodyKind, Response> {
-    BodyKind::of(request.head, bytes_max).map_err(|refusal| match refusal {
-        BodyRefusal::Unsupported(rule) => error::refusal(415, Cow::Borrowed(rule)),
-        BodyRefusal::TooLarge => error::refused(Refused::Fault(HttpFault::BodyTooLarge(bytes_max))),
+pub(super) fn check_body_headers(request: &Request<'_>, bytes_max: usize) -> Result<BodyKind, Response> {
+    BodyKind::from_headers(request.head, bytes_max).map_err(|refusal| match refusal {
+        BodyRejection::Unsupported(rule) => error::error_response(415, Cow::Borrowed(rule)),
+        BodyRejection::TooLarge => error::rejection_response(Refused::Fault(HttpError::BodyTooLarge(bytes_max))),
     })
 }
 
@@ -189,13 +195,13 @@ pub(super) fn body_of(request: &Request<'_>, bytes_max: usize) -> Result<BodyKin
 mod tests {
     use super::*;
 
-    fn target(query: &str) -> Target<'_> {
+    fn target_with_query(query: &str) -> Target<'_> {
         Target { path: "/aep/events", query }
     }
 
     #[test]
     fn session_name_is_the_first_parameter_and_defaults_to_local() {
-        let name = |query: &str| session_of(target(query)).map_err(|refused| refused.status);
+        let name = |query: &str| parse_session_name(target_with_query(query)).map_err(|refused| refused.status);
         let expected =
             |name: &str, tenant: Option<&str>| Ok(SessionName { name: name.into(), tenant: tenant.map(Arc::from) });
         assert_eq!(name(""), expected("local", None));
@@ -213,7 +219,7 @@ mod tests {
 
     #[test]
     fn heartbeat_interval_is_clamped() {
-        let asked = |text: &str| heartbeat(text).map(|interval| interval.as_millis());
+        let asked = |text: &str| parse_heartbeat_interval(text).map(|interval| interval.as_millis());
         let expected =
             [("0", 60_000), ("1", 1000), ("1500", 1500), ("60001", 60_000), ("99999999999999999999999", 60_000)];
         for (text, milliseconds) in expected {

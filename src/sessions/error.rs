@@ -4,10 +4,11 @@
 
 use std::borrow::Cow;
 
-use crate::engine::service::{HttpFault, Response};
-use crate::protocol::refusal::{come_back_later, with_insufficient_scope};
+use crate::engine::service::{HttpError, Response};
+use crate::protocol::refusal::{retry_after_header, with_insufficient_scope};
 use crate::protocol::{AccessRefusal, Refused};
-use crate::wire::http1::answer::json_response;
+pub use crate::sessions::compat::error::*;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
 /// The `code` of an error.
@@ -40,7 +41,7 @@ pub enum ErrorCode {
 
 impl ErrorCode {
     /// Returns the wire name and whether the error is retryable.
-    const fn row(self) -> (&'static str, bool) {
+    const fn name_and_retryable(self) -> (&'static str, bool) {
         match self {
             Self::InvalidEnvelope => ("invalid_envelope", false),
             Self::InvalidEventType => ("invalid_event_type", false),
@@ -59,7 +60,7 @@ impl ErrorCode {
 
 /// An error that is reported to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionFault {
+pub struct SessionProtocolError {
     /// The code.
     pub code: ErrorCode,
     /// A description for people.
@@ -68,7 +69,7 @@ pub struct SessionFault {
     pub detail: Option<(&'static str, String)>,
 }
 
-impl SessionFault {
+impl SessionProtocolError {
     /// Creates an error without details.
     #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
@@ -78,7 +79,7 @@ impl SessionFault {
     /// Returns `{"code","message","retryable","details"?}`.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {
-        let (word, retryable) = self.code.row();
+        let (word, retryable) = self.code.name_and_retryable();
         let mut error = ObjectWriter::with_capacity(80 + self.message.len());
         error.string("code", word);
         error.string("message", &self.message);
@@ -96,13 +97,13 @@ impl SessionFault {
     pub fn response(&self, status: u16) -> Response {
         let mut body = ObjectWriter::with_capacity(96 + self.message.len());
         body.raw("error", &self.to_json());
-        json_response(status, if status == 503 { come_back_later() } else { Vec::new() }, body.finish())
+        json_response(status, if status == 503 { retry_after_header() } else { Vec::new() }, body.finish())
     }
 }
 
 /// Returns an error response whose code follows from `status`.
 #[must_use]
-pub fn refusal(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
+pub fn error_response(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
     let code = match status {
         401 | 403 => ErrorCode::Unauthorized,
         404 | 409 => ErrorCode::SessionError,
@@ -111,42 +112,44 @@ pub fn refusal(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
         500.. => ErrorCode::InternalError,
         _ => ErrorCode::ProtocolError,
     };
-    SessionFault::new(code, message).response(status)
+    SessionProtocolError::new(code, message).response(status)
 }
 
 /// Returns the response to a request that the gateway or the engine rejected.
 #[must_use]
-pub fn refused(refused: Refused) -> Response {
+pub fn rejection_response(refused: Refused) -> Response {
     match refused {
-        Refused::Method => refusal(405, "this path does not support the method; see the Allow header"),
-        Refused::Unauthorized => refusal(401, "the token is missing or wrong; send Authorization: Bearer TOKEN"),
-        Refused::Forbidden => refusal(403, "AEP_TOKEN is not set; start the relay with a token to allow this request"),
+        Refused::Method => error_response(405, "this path does not support the method; see the Allow header"),
+        Refused::Unauthorized => error_response(401, "the token is missing or wrong; send Authorization: Bearer TOKEN"),
+        Refused::Forbidden => {
+            error_response(403, "AEP_TOKEN is not set; start the relay with a token to allow this request")
+        }
         Refused::Fault(fault) => match fault {
-            HttpFault::BodyTooLarge(max) => {
-                refusal(413, format!("AEP_MAX_BODY: the body is larger than {max} bytes; send smaller batches"))
+            HttpError::BodyTooLarge(max) => {
+                error_response(413, format!("AEP_MAX_BODY: the body is larger than {max} bytes; send smaller batches"))
             }
-            HttpFault::Timeout => refusal(408, "the request did not arrive in time; send it again"),
-            HttpFault::Expectation => refusal(417, "expect: this header supports only 100-continue"),
-            HttpFault::NoRoom => {
-                refusal(503, "AEP_RECEIVE_BYTES: other uploads are using all receive memory; retry shortly")
+            HttpError::Timeout => error_response(408, "the request did not arrive in time; send it again"),
+            HttpError::Expectation => error_response(417, "expect: this header supports only 100-continue"),
+            HttpError::NoRoom => {
+                error_response(503, "AEP_RECEIVE_BYTES: other uploads are using all receive memory; retry shortly")
             }
-            HttpFault::Draining => refusal(503, "the relay is shutting down; retry shortly"),
-            HttpFault::Busy => refusal(503, "AEP_MAX_CONNECTIONS: too many connections; retry shortly"),
-            HttpFault::Malformed(rule) => refusal(400, rule),
-            HttpFault::Version | HttpFault::UriTooLong | HttpFault::HeadTooLarge | HttpFault::TooManyFields => {
-                refusal(400, "the URL or headers are too large, or the HTTP version is not supported")
+            HttpError::Draining => error_response(503, "the relay is shutting down; retry shortly"),
+            HttpError::Busy => error_response(503, "AEP_MAX_CONNECTIONS: too many connections; retry shortly"),
+            HttpError::Malformed(rule) => error_response(400, rule),
+            HttpError::Version | HttpError::UriTooLong | HttpError::HeadTooLarge | HttpError::TooManyFields => {
+                error_response(400, "the URL or headers are too large, or the HTTP version is not supported")
             }
         },
     }
 }
 
 /// Returns the response to a request that a scoped token or a per-client limit stops.
-pub(crate) fn access_refused(reason: AccessRefusal) -> Response {
+pub(crate) fn access_denied_response(reason: AccessRefusal) -> Response {
     match reason {
-        AccessRefusal::InvalidToken => refused(Refused::Unauthorized),
-        AccessRefusal::NotGranted(detail) => with_insufficient_scope(refusal(403, detail)),
-        AccessRefusal::OverLimit(detail) => refusal(429, detail),
-        AccessRefusal::Unverifiable(detail) => refusal(503, detail),
+        AccessRefusal::InvalidToken => rejection_response(Refused::Unauthorized),
+        AccessRefusal::NotGranted(detail) => with_insufficient_scope(error_response(403, detail)),
+        AccessRefusal::OverLimit(detail) => error_response(429, detail),
+        AccessRefusal::Unverifiable(detail) => error_response(503, detail),
     }
 }
 
@@ -156,17 +159,17 @@ mod tests {
 
     #[test]
     fn error_json_has_code_retryable_and_details() {
-        let fault = SessionFault::new(ErrorCode::InvalidEnvelope, "missing required field: id");
+        let fault = SessionProtocolError::new(ErrorCode::InvalidEnvelope, "missing required field: id");
         let expected = r#"{"code":"invalid_envelope","message":"missing required field: id","retryable":false}"#;
         assert_eq!(String::from_utf8(fault.to_json()).unwrap(), expected);
         let detail = Some(("supported", r#"["0.1"]"#.to_owned()));
-        let fault = SessionFault { detail, ..SessionFault::new(ErrorCode::UnsupportedVersion, "v") };
+        let fault = SessionProtocolError { detail, ..SessionProtocolError::new(ErrorCode::UnsupportedVersion, "v") };
         let json = String::from_utf8(fault.to_json()).unwrap();
         assert!(json.ends_with(r#""retryable":false,"details":{"supported":["0.1"]}}"#), "{json}");
     }
 
     #[test]
-    fn each_status_has_its_code() {
+    fn each_http_status_maps_to_its_error_code() {
         for (status, code) in [
             (400, "protocol_error"),
             (401, "unauthorized"),
@@ -176,7 +179,7 @@ mod tests {
             (415, "protocol_error"),
             (503, "internal_error"),
         ] {
-            let Response { status: sent, fields, body, .. } = refusal(status, "m");
+            let Response { status: sent, fields, body, .. } = error_response(status, "m");
             let body = String::from_utf8(body.into_owned()).unwrap();
             assert_eq!(sent, status);
             assert!(body.starts_with(&format!(r#"{{"error":{{"code":"{code}","message":"m""#)), "{body}");

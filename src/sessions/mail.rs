@@ -11,7 +11,7 @@
 
 pub(super) mod decoded;
 pub(super) mod notice;
-mod released;
+mod notice_encoding;
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -21,11 +21,12 @@ use std::time::Duration;
 use crate::base::slab::slab_key;
 use crate::engine::service::{ConnId, CoreId, Group, Mail, SendLane};
 use crate::protocol::shares::SESSIONS;
-use crate::store::StoreAnswer;
+use crate::store::StoreResponse;
 
-use super::admin::questions::{AdminAsk, AdminPart};
-use super::error::SessionFault;
+use super::admin::queries::{AdminPart, AdminQuery};
+use super::error::SessionProtocolError;
 use super::event::SessionEvent;
+pub use crate::sessions::compat::mail::*;
 
 /// A handle to a session on its owner core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -56,7 +57,7 @@ pub enum SessionMail {
     /// Core → owner: events of a POST.
     Post(Box<PostPart>),
     /// Core → owner: a stream wants to attach.
-    Attach(Box<Attach>),
+    Attach(Box<AttachRequest>),
     /// Core → owner: a stream has written its page and requests the next.
     ReadOn {
         /// The stream.
@@ -64,7 +65,7 @@ pub enum SessionMail {
         /// Its session.
         session: SessionRef,
         /// Where the next page starts.
-        from: LogPlace,
+        from: LogPosition,
     },
     /// Core → owner: the core's live streams of a session have emptied their write queues.
     Taken {
@@ -79,17 +80,17 @@ pub enum SessionMail {
         session: SessionRef,
     },
     /// Core → owner: an admin query.
-    Ask(AdminAsk),
+    Ask(AdminQuery),
     /// Owner → core: the reply to an admin query.
     Part(AdminPart),
     /// Store → core: the result of a commit or query.
-    Store(StoreAnswer),
+    Store(StoreResponse),
     /// Owner → core: the result of a part of a POST.
     Posted {
         /// The POST's number on its core.
         post: u64,
         /// The outcome, or why the whole request is rejected.
-        outcome: Result<PartOutcome, PostRefusal>,
+        outcome: Result<PartOutcome, PostRejection>,
     },
     /// Owner → owner: events that may match the receiver's subscriptions.
     Routed(Box<RoutedEvents>),
@@ -105,7 +106,7 @@ pub enum SessionMail {
         /// The stream.
         conn: ConnId,
         /// Its session, or the error.
-        attached: Result<Attached, PostRefusal>,
+        attached: Result<AttachReply, PostRejection>,
     },
     /// Owner → core: a stream's first page, or the reply to [`SessionMail::ReadOn`].
     Page {
@@ -140,7 +141,7 @@ pub enum SessionMail {
         /// The session.
         session: SessionRef,
         /// Where they continue.
-        from: LogPlace,
+        from: LogPosition,
     },
     /// Owner → core: an instruction for one stream.
     Stream {
@@ -193,14 +194,14 @@ pub struct PartOutcome {
     /// The number of accepted events.
     pub accepted: u32,
     /// The rejected events, by index in the body.
-    pub rejected: Vec<(u32, SessionFault)>,
+    pub rejected: Vec<(u32, SessionProtocolError)>,
     /// How many [`SessionMail::Stored`] messages the POST receives for this part.
     pub stores: u32,
 }
 
 /// Why a session's owner rejects a whole request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PostRefusal {
+pub struct PostRejection {
     /// HTTP status.
     pub status: u16,
     /// The error message.
@@ -233,7 +234,7 @@ pub struct RoutedEvents {
 
 /// A stream that wants to attach to a session.
 #[derive(Debug)]
-pub struct Attach {
+pub struct AttachRequest {
     /// The stream.
     pub conn: ConnId,
     /// The requested session.
@@ -244,9 +245,9 @@ pub struct Attach {
     pub last_event_id: Option<Box<[u8]>>,
 }
 
-/// The reply to a successful [`Attach`].
+/// The reply to a successful [`AttachRequest`].
 #[derive(Debug)]
-pub struct Attached {
+pub struct AttachReply {
     /// The session.
     pub session: SessionRef,
     /// The heartbeat interval.
@@ -255,14 +256,14 @@ pub struct Attached {
 
 /// A stream's read position. It gets the pending deliveries in `pending_from..log_from`, then the log from `log_from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogPlace {
+pub struct LogPosition {
     /// The first sequence whose pending deliveries have not been sent again.
     pub pending_from: u64,
     /// The first sequence of the log that has not been sent.
     pub log_from: u64,
 }
 
-impl LogPlace {
+impl LogPosition {
     /// Returns the position of a new stream that gets all earlier pending deliveries, then the log from `log_from`.
     #[must_use]
     pub const fn beginning(log_from: u64) -> Self {
@@ -276,7 +277,7 @@ pub struct LogPage {
     /// The messages.
     pub text: Vec<u8>,
     /// Where the next page starts, or `None` if the stream is now live.
-    pub next: Option<LogPlace>,
+    pub next: Option<LogPosition>,
 }
 
 impl SessionMail {
@@ -314,7 +315,7 @@ impl Mail for SessionMail {
             Self::Page { page, .. } => page.text.len(),
             Self::Live { text, .. } => text.len(),
             Self::Stream { order: StreamOrder::Send(text), .. } => text.len(),
-            _ => self.notice().map_or(0, notice::SessionNotice::weight),
+            _ => self.notice().map_or(0, notice::SessionNotice::queued_bytes),
         };
         size_of::<Self>() + payload
     }

@@ -4,7 +4,7 @@
 //! stays on disk until it is acknowledged. An unacknowledged event is retried with backoff, and becomes a dead letter
 //! if every attempt fails.
 //!
-//! Each core runs three components, which communicate only through the messages defined in [`mail`]. [`intake`] parses
+//! Each core runs three components, which communicate only through the messages defined in [`mail`]. [`post_intake`] parses
 //! request bodies, [`owner`] holds the sessions whose names hash to this core, and [`streams`] writes to this core's
 //! event streams.
 //!
@@ -13,17 +13,18 @@
 //! event through the components. Section numbers such as "protocol §2" refer to `docs/reference/protocol-sessions.md`.
 
 pub mod admin;
-pub mod announce;
+mod compat;
+pub mod delivery_mode;
 pub mod endpoints;
 pub mod error;
 pub mod event;
 pub mod filter;
-pub mod intake;
 pub mod mail;
-pub mod mode;
 pub mod owner;
 pub mod pending;
+pub mod post_intake;
 pub mod recovery;
+pub mod relay_events;
 pub mod shared;
 #[cfg(test)]
 mod simulation;
@@ -35,11 +36,11 @@ use tracing::warn;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Group, Mail, Outbox, Post, Response, Undone, Verdict, Work,
+    Admits, ConnId, CoreId, Ending, Group, Mail, Outbox, Post, Response, UnprocessedBytes, Verdict, Work,
 };
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
-use crate::protocol::inflow::{Inflow, InflowLimits};
+use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
 use crate::protocol::leased::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::{Principal, TokenLapse};
@@ -48,24 +49,25 @@ use crate::protocol::shares::SESSIONS;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::store::StoreHandle;
 use crate::wire::http1::StreamFraming;
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
 use admin::Admin;
-use admin::lists::{AdminList, ListAsk};
+use admin::lists::{AdminList, ListRequest};
+pub use compat::root::*;
 use endpoints::{SessionEndpoint, SessionRoute};
 use event::EventReader;
-use intake::{Overflow, PostIntake};
-use mail::decoded::{DecodedMail, ForClients, ForOwner, WeighedMessage};
+use mail::decoded::{DecodedMail, MailForClients, MailForOwner, SizedMessage};
 use mail::notice::{SessionNotice, StreamOptions};
-use mail::{Attach, Outbound, PostRef, RoutedEvents, SessionMail};
+use mail::{AttachRequest, Outbound, PostRef, RoutedEvents, SessionMail};
 use owner::SessionOwner;
 use owner::ledger::CommitWaiter;
+use post_intake::{Overflow, PostIntake};
 use shared::SessionsShared;
 use streams::Streams;
 
 /// The work limit per event loop iteration. It counts events that the owner handles and streams that receive text.
-const PACE: InflowLimits = InflowLimits { work_per_iteration: 4096, large_bytes: 1 << 20 };
+const PACE: IterationLimits = IterationLimits { work_per_iteration: 4096, large_bytes: 1 << 20 };
 
 /// Caps `AEP_MAX_BODY`, because an event may have to be stored and SQLite limits a value to 10⁹ bytes.
 const BODY_BYTES_MAX: usize = 512 << 20;
@@ -79,9 +81,9 @@ pub struct Sessions {
     owner: SessionOwner,
     streams: Streams,
     admin: Admin,
-    for_owner: Inflow<WeighedMessage<ForOwner>>,
+    for_owner: InboundQueue<SizedMessage<MailForOwner>>,
     /// Unprocessed messages for this core's streams, POSTs and admin requests.
-    for_clients: Inflow<WeighedMessage<ForClients>>,
+    for_clients: InboundQueue<SizedMessage<MailForClients>>,
     sent: Outbound,
 }
 
@@ -95,72 +97,76 @@ impl Sessions {
             admin: Admin::new(core, &shared, store.clone()),
             owner: SessionOwner::new(core, Arc::clone(&shared), store),
             streams: Streams::default(),
-            for_owner: Inflow::new(PACE),
-            for_clients: Inflow::new(PACE),
+            for_owner: InboundQueue::new(PACE),
+            for_clients: InboundQueue::new(PACE),
             sent: Outbound::new(),
             shared,
         }
     }
 
     #[cfg(test)]
-    fn check_empty(&self) {
+    fn assert_empty(&self) {
         assert!(self.is_quiescent() && self.shared.sessions() == 0 && self.shared.subscribing.get().is_empty());
         assert!(self.streams.is_empty(), "{:?}", self.streams);
-        self.owner.check_empty();
+        self.owner.assert_empty();
     }
 
     /// Tells a stream's owner that the relay itself is ending the stream, so that this is no worker failure.
-    fn report_dismissal(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
-        if let Some((owner, session)) = self.streams.session_of(conn) {
-            send(out, owner, SessionNotice::Dismissed { conn, session }.into());
+    fn report_relay_disconnect(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
+        if let Some((owner, session)) = self.streams.attached_session(conn) {
+            send_mail(out, owner, SessionNotice::Dismissed { conn, session }.into());
         }
     }
 
     fn run_owner(&mut self, at: Moment) {
-        while let Some((from, WeighedMessage(message, weight), slice)) = self.for_owner.take() {
-            let rest = self.owner.handle(at, &mut self.sent, from, message);
-            slice.spend(1 + self.owner.spent());
+        while let Some((from, SizedMessage(message, weight), slice)) = self.for_owner.take() {
+            let rest = self.owner.handle_decoded_mail(at, &mut self.sent, from, message);
+            slice.spend(1 + self.owner.last_message_cost());
             if let Some(rest) = rest {
-                self.for_owner.put_back(from, WeighedMessage(rest, weight));
+                self.for_owner.put_back(from, SizedMessage(rest, weight));
                 return;
             }
         }
     }
 
     /// Handles messages for this core's clients, up to this iteration's work limit.
-    fn run_clients(&mut self, out: &mut dyn Outbox) {
-        while let Some((from, WeighedMessage(message, _), slice)) = self.for_clients.take() {
+    fn handle_client_mail(&mut self, out: &mut dyn Outbox) {
+        while let Some((from, SizedMessage(message, _), slice)) = self.for_clients.take() {
             slice.spend(1);
             match message {
-                ForClients::Live { session, text, is_paced } => {
-                    slice.spend(self.streams.hear(out, from, session, &text));
+                MailForClients::Live { session, text, is_paced } => {
+                    slice.spend(self.streams.frame_live_text(out, from, session, &text));
                     if is_paced {
-                        self.streams.pace(out, &mut self.sent, from, session);
+                        self.streams.confirm_when_drained(out, &mut self.sent, from, session);
                     }
                 }
-                ForClients::Page { conn, page } => self.streams.read(out, conn, page),
-                ForClients::Attached { conn, attached: Ok(to) } => {
+                MailForClients::Page { conn, page } => self.streams.write_page(out, conn, page),
+                MailForClients::Attached { conn, attached: Ok(to) } => {
                     self.streams.attach(out, &mut self.sent, from, conn, to);
                 }
-                ForClients::Attached { conn, attached: Err(refusal) } => {
-                    if self.streams.refuse(conn) {
-                        out.respond(conn, error::refusal(refusal.status, refusal.message));
+                MailForClients::Attached { conn, attached: Err(refusal) } => {
+                    if self.streams.remove_rejected(conn) {
+                        out.respond(conn, error::error_response(refusal.status, refusal.message));
                     }
                 }
-                ForClients::Heartbeat { session, interval } => {
+                MailForClients::Heartbeat { session, interval } => {
                     slice.spend(self.streams.set_heartbeat(out, from, session, interval));
                 }
-                ForClients::Pause { session, from: place } => {
+                MailForClients::Pause { session, from: place } => {
                     self.streams.pause(out, &mut self.sent, from, session, place)
                 }
-                ForClients::Stream { conn, order } => self.streams.apply_order(out, &mut self.sent, conn, order),
-                ForClients::Over { session } => self.streams.end(out, from, session),
-                ForClients::Posted { post, outcome } => respond(out, self.intake.on_posted(post, outcome)),
-                ForClients::Stored { post: Some(post), failed } => respond(out, self.intake.on_stored(post, failed)),
-                ForClients::Stored { post: None, .. } => self.owner.on_heard(),
-                ForClients::Part(part) => respond(out, self.admin.on_part(&mut self.sent, part)),
-                ForClients::Found { token, found } => {
-                    respond(out, self.admin.on_found(token, found));
+                MailForClients::Stream { conn, order } => {
+                    self.streams.apply_instruction(out, &mut self.sent, conn, order)
+                }
+                MailForClients::Over { session } => self.streams.end(out, from, session),
+                MailForClients::Posted { post, outcome } => respond(out, self.intake.on_posted(post, outcome)),
+                MailForClients::Stored { post: Some(post), failed } => {
+                    respond(out, self.intake.on_stored(post, failed))
+                }
+                MailForClients::Stored { post: None, .. } => self.owner.on_relay_event_handled(),
+                MailForClients::Part(part) => respond(out, self.admin.on_part(&mut self.sent, part)),
+                MailForClients::Found { token, found } => {
+                    respond(out, self.admin.on_query_result(token, found));
                 }
             }
         }
@@ -168,7 +174,7 @@ impl Sessions {
 
     /// Sends accepted events back to the cores whose subscriptions were full, which store them as dead letters.
     fn send_overflows(&mut self) {
-        let here = self.owner.desk().core;
+        let here = self.owner.state_mut().core;
         for Overflow { core, post, events } in self.intake.take_overflows() {
             let post = PostRef { core: here, post: Some(post) };
             let routed = RoutedEvents { post, tenant: None, events, stored: Vec::new(), failed: Vec::new() };
@@ -193,9 +199,9 @@ impl Sessions {
 
     /// Commits the deletions of dead letters, and responds to the requests whose deletion has finished.
     fn advance_deletions(&mut self, out: &mut dyn Outbox) {
-        let ledger = &mut self.owner.desk().ledger;
-        for edit in self.admin.settled() {
-            ledger.post(edit, None);
+        let ledger = &mut self.owner.state_mut().ledger;
+        for edit in self.admin.take_deletions() {
+            ledger.add_edit(edit, None);
             ledger.await_commit(CommitWaiter::LetterDeletion);
         }
         for is_stored in self.owner.take_deletion_results() {
@@ -204,14 +210,14 @@ impl Sessions {
     }
 
     /// Queues the next part of each POST for its owner, subject to backpressure. Returns whether a POST is blocked.
-    fn hand_over(&mut self, out: &mut dyn Post<SessionMail>) -> bool {
+    fn queue_post_parts(&mut self, out: &mut dyn Post<SessionMail>) -> bool {
         let (owners, sent) = (&self.shared.owners, &mut self.sent);
         let admits = out.out().admits(SESSIONS.group);
         let mut bytes = 0;
         let room = |session: &mail::SessionName| {
             out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits)
         };
-        let waits = self.intake.hand_over(&room, &mut |part| {
+        let waits = self.intake.send_ready_parts(&room, &mut |part| {
             bytes += part.events.iter().map(|(_, event)| event.weight()).sum::<usize>();
             sent.push_back((owners.owner_of(part.session.name.as_bytes()), SessionMail::Post(Box::new(part))));
         });
@@ -221,40 +227,45 @@ impl Sessions {
 
     fn send_messages(&mut self, out: &mut dyn Post<SessionMail>) {
         for (to, mail) in self.sent.drain(..) {
-            send(out, to, mail);
+            send_mail(out, to, mail);
         }
     }
 
-    fn publish(&mut self, conn: ConnId, request: &Request<'_>, tenant: Option<&str>) -> Result<Verdict, Response> {
-        let session = endpoints::session_within(request.target, tenant)?;
+    fn handle_publish_request(
+        &mut self,
+        conn: ConnId,
+        request: &Request<'_>,
+        tenant: Option<&str>,
+    ) -> Result<Verdict, Response> {
+        let session = endpoints::parse_session_in_tenant(request.target, tenant)?;
         let bytes_max = self.shared.limits.body_bytes_max.min(BODY_BYTES_MAX);
-        let kind = endpoints::body_of(request, bytes_max)?;
-        self.intake.ask(conn, session);
+        let kind = endpoints::check_body_headers(request, bytes_max)?;
+        self.intake.register_request(conn, session);
         Ok(Verdict::ReadBody { tag: kind.tag(), bytes_max })
     }
 
-    fn stream(
+    fn handle_stream_request(
         &mut self,
         out: &mut dyn Post<SessionMail>,
         conn: ConnId,
         request: &Request<'_>,
         tenant: Option<&str>,
     ) -> Result<Verdict, Response> {
-        let session = endpoints::session_within(request.target, tenant)?;
-        let heartbeat = endpoints::heartbeat_of(request.target)?;
-        let options = endpoints::stream_options(request.target)?;
-        self.streams.ask(conn, StreamFraming::of(request.head.version));
+        let session = endpoints::parse_session_in_tenant(request.target, tenant)?;
+        let heartbeat = endpoints::parse_heartbeat_parameter(request.target)?;
+        let options = endpoints::parse_stream_options(request.target)?;
+        self.streams.register_pending(conn, StreamFraming::for_version(request.head.version));
         let last_event_id = request.head.field("last-event-id").map(Box::from);
         let to = self.shared.owners.owner_of(session.name.as_bytes());
         if options != StreamOptions::default() {
-            send(out, to, SessionNotice::Options { conn, options }.into());
+            send_mail(out, to, SessionNotice::Options { conn, options }.into());
         }
-        let attach = Attach { conn, session, heartbeat, last_event_id };
-        send(out, to, SessionMail::Attach(Box::new(attach)));
+        let attach = AttachRequest { conn, session, heartbeat, last_event_id };
+        send_mail(out, to, SessionMail::Attach(Box::new(attach)));
         Ok(Verdict::Later)
     }
 
-    fn stats(&self) -> Response {
+    fn stats_response(&self) -> Response {
         let metrics = &self.shared.metrics;
         let mut stats = ObjectWriter::with_capacity(96);
         stats.number("totalSequences", metrics.sum(|core| core.session_entries.value()));
@@ -265,12 +276,12 @@ impl Sessions {
     }
 
     fn report_backlog(&self, out: &mut dyn Outbox) {
-        let undone = Undone { ingest: self.for_owner.bytes(), fanout: self.for_clients.bytes() };
+        let undone = UnprocessedBytes { ingest: self.for_owner.bytes(), fanout: self.for_clients.bytes() };
         out.tell_undone(SESSIONS.group, undone);
     }
 }
 
-fn send(out: &mut dyn Post<SessionMail>, to: CoreId, mail: SessionMail) {
+fn send_mail(out: &mut dyn Post<SessionMail>, to: CoreId, mail: SessionMail) {
     mail.lane().send(out, to, mail);
 }
 
@@ -285,7 +296,7 @@ impl Protocol for Sessions {
     type Endpoint = SessionEndpoint;
 
     fn paths(&self) -> &'static [Path<SessionEndpoint>] {
-        &endpoints::released::PATHS
+        &endpoints::released_routes::PATHS
     }
 
     fn on_request(
@@ -310,11 +321,11 @@ impl Protocol for Sessions {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        error::refused(refused)
+        error::rejection_response(refused)
     }
 
     fn access_refusal(&self, refused: AccessRefusal) -> Response {
-        error::access_refused(refused)
+        error::access_denied_response(refused)
     }
 
     fn health(&self, members: &mut ObjectWriter) {
@@ -326,7 +337,7 @@ impl Protocol for Sessions {
     }
 
     fn on_body(&mut self, _out: &mut dyn Post<SessionMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        self.intake.begin(conn, BodyKind::of_tag(tag), body);
+        self.intake.queue_body(conn, BodyKind::from_tag(tag), body);
     }
 
     fn on_drained(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
@@ -335,46 +346,46 @@ impl Protocol for Sessions {
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
-        streams::cut(out.outbox(), conn);
+        streams::disconnect_slow_stream(out.outbox(), conn);
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<SessionMail>, from: CoreId, mail: SessionMail) {
         let weight = mail.weight();
         match mail.decode() {
-            DecodedMail::Owner(message) => self.for_owner.push(from, WeighedMessage(message, weight)),
-            DecodedMail::Clients(message) => self.for_clients.push(from, WeighedMessage(message, weight)),
+            DecodedMail::Owner(message) => self.for_owner.push(from, SizedMessage(message, weight)),
+            DecodedMail::Clients(message) => self.for_clients.push(from, SizedMessage(message, weight)),
         }
         self.report_backlog(out.outbox());
     }
 
     fn on_token_lapse(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, lapse: TokenLapse) {
-        self.report_dismissal(out, conn);
-        lapse.close(out.outbox(), conn);
+        self.report_relay_disconnect(out, conn);
+        lapse.close_connection(out.outbox(), conn);
     }
 
     fn dismiss(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
-        self.report_dismissal(out, conn);
+        self.report_relay_disconnect(out, conn);
         out.outbox().end_event_stream(conn, b"");
     }
 
     fn on_reload(&mut self, limits: &Limits, _control: bool) {
         self.shared = Arc::new(self.shared.reloaded(limits));
-        let desk = self.owner.desk();
+        let desk = self.owner.state_mut();
         desk.shared = Arc::clone(&self.shared);
         desk.book.reload(&self.shared);
     }
 
     fn on_turn(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
         let at = Moment { now: out.out().now(), time: out.out().time_of_day() };
-        self.run_clients(out.outbox());
+        self.handle_client_mail(out.outbox());
         self.send_overflows();
-        self.owner.desk().metrics.session_unmatched.add(self.intake.take_unmatched());
+        self.owner.state_mut().metrics.session_unmatched.add(self.intake.take_unmatched_count());
         self.report_full_queues(out.outbox(), at);
-        self.streams.settle_all(out.outbox());
-        for (conn, response) in self.intake.read(&mut self.reader, self.shared.limits.batch_events_max) {
+        self.streams.flush_all_live_text(out.outbox());
+        for (conn, response) in self.intake.parse_bodies(&mut self.reader, self.shared.limits.batch_events_max) {
             out.outbox().respond(conn, response);
         }
-        let waits = self.hand_over(out);
+        let waits = self.queue_post_parts(out);
         self.owner.set_reconnect_time(out.out().extra_limits().session_reconnect_time);
         self.run_owner(at);
         self.advance_deletions(out.outbox());
@@ -382,11 +393,11 @@ impl Protocol for Sessions {
         out.outbox()
             .extra_metrics()
             .session_oldest_waiting_seconds
-            .set_start(self.owner.desk().book.waiting_since_ms());
-        self.admin.go_on(&mut self.sent);
+            .set_start(self.owner.state_mut().book.oldest_task_waiting_since_ms());
+        self.admin.start_next_query(&mut self.sent);
         self.send_messages(out);
-        self.for_owner.begin_turn();
-        self.for_clients.begin_turn();
+        self.for_owner.begin_iteration();
+        self.for_clients.begin_iteration();
         self.report_backlog(out.outbox());
         let has_more_work = self.admin.has_work()
             || self.intake.has_work()
@@ -402,9 +413,9 @@ impl Protocol for Sessions {
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
-        self.intake.forget(conn);
-        self.admin.forget(conn);
-        self.streams.leave(out.outbox(), &mut self.sent, conn);
+        self.intake.cancel_request(conn);
+        self.admin.cancel_query(conn);
+        self.streams.remove(out.outbox(), &mut self.sent, conn);
         self.send_messages(out);
     }
 
@@ -423,13 +434,13 @@ impl Protocol for Sessions {
             && self.owner.is_idle()
             && self.sent.is_empty()
             && self.admin.is_idle()
-            && !self.streams.is_asking()
+            && !self.streams.has_pending_attach()
     }
 
     fn on_goodbye(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
-        let work = self.streams.say_goodbye(out.outbox());
+        let work = self.streams.close_for_shutdown(out.outbox());
         if matches!(work, Work::Idle) {
-            recovery::save_positions(self.owner.desk());
+            recovery::save_positions(self.owner.state_mut());
         }
         work
     }
@@ -455,64 +466,67 @@ impl Leasable for Sessions {
         // With a tenant, the request cannot read or change the data of other tenants.
         let tenant = match principal.map_or(Ok(None), |who| endpoints::granted_tenant(route, request.target, who)) {
             Ok(tenant) => tenant,
-            Err(refused) => return Verdict::Respond(error::access_refused(refused)),
+            Err(refused) => return Verdict::Respond(error::access_denied_response(refused)),
         };
         let verdict = match route {
-            SessionRoute::Publish => self.publish(conn, request, tenant),
-            SessionRoute::Stream => self.stream(out, conn, request, tenant),
+            SessionRoute::Publish => self.handle_publish_request(conn, request, tenant),
+            SessionRoute::Stream => self.handle_stream_request(out, conn, request, tenant),
             SessionRoute::Stats => Ok(match tenant {
-                None => Verdict::Respond(self.stats()),
+                None => Verdict::Respond(self.stats_response()),
                 Some(tenant) => {
-                    self.admin.count_for(conn, tenant, None);
+                    self.admin.count_tenant_dead_letters(conn, tenant, None);
                     Verdict::Later
                 }
             }),
-            SessionRoute::List(of) => ListAsk::read(of, request.target).and_then(|ask| {
-                let ask = ListAsk { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
+            SessionRoute::List(of) => ListRequest::read(of, request.target).and_then(|ask| {
+                let ask = ListRequest { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
                 if of == AdminList::DeadLetters
-                    && let Some(session) = endpoints::name_in(request.target, "session_id")?
+                    && let Some(session) = endpoints::parse_name_parameter(request.target, "session_id")?
                 {
-                    self.admin.list_session_letters(conn, &session, ask);
+                    self.admin.list_session_dead_letters(conn, &session, ask);
                     return Ok(Verdict::Later);
                 }
                 match (of, tenant) {
-                    (AdminList::DeadLetters, Some(tenant)) => self.admin.count_for(conn, tenant, Some(ask)),
+                    (AdminList::DeadLetters, Some(tenant)) => {
+                        self.admin.count_tenant_dead_letters(conn, tenant, Some(ask))
+                    }
                     (AdminList::DeadLetters, None) => self.admin.list_dead_letters(conn, ask),
                     (AdminList::Pending | AdminList::Subscriptions, _) => self.admin.list(conn, ask),
                 }
                 Ok(Verdict::Later)
             }),
-            SessionRoute::Redrive => endpoints::redrives_to_all(request.target)
-                .and_then(|to_all| self.admin.redrive_to(conn, request.segment.unwrap_or_default(), to_all, tenant))
+            SessionRoute::Redrive => endpoints::is_redrive_to_all(request.target)
+                .and_then(|to_all| self.admin.start_redrive(conn, request.segment.unwrap_or_default(), to_all, tenant))
                 .map(|()| Verdict::Later),
             SessionRoute::Unsubscribe => {
                 self.admin.unsubscribe(conn, request.segment.unwrap_or_default(), tenant);
                 Ok(Verdict::Later)
             }
-            SessionRoute::Drop => {
-                self.admin.drop_within(conn, request.segment.unwrap_or_default(), tenant).map(|()| Verdict::Later)
-            }
+            SessionRoute::Drop => self
+                .admin
+                .drop_tenant_dead_letter(conn, request.segment.unwrap_or_default(), tenant)
+                .map(|()| Verdict::Later),
         };
         verdict.unwrap_or_else(Verdict::Respond)
     }
 
-    fn refused(refused: Refused) -> Response {
-        error::refused(refused)
+    fn rejection_response(refused: Refused) -> Response {
+        error::rejection_response(refused)
     }
 
-    fn access_refused(refused: AccessRefusal) -> Response {
-        error::access_refused(refused)
+    fn access_denied_response(refused: AccessRefusal) -> Response {
+        error::access_denied_response(refused)
     }
 
-    fn unavailable(message: &'static str) -> Response {
-        error::refusal(503, message)
+    fn unavailable_response(message: &'static str) -> Response {
+        error::error_response(503, message)
     }
 
     fn end_connections(&mut self, out: &mut dyn Outbox) {
         out.extra_metrics().session_oldest_waiting_seconds.set_start(None);
-        let attaching = self.streams.abandon(out);
-        for conn in attaching.into_iter().chain(self.intake.abandon()).chain(self.admin.abandon()) {
-            out.respond(conn, Self::unavailable(LEASE_LOST));
+        let attaching = self.streams.abandon_all(out);
+        for conn in attaching.into_iter().chain(self.intake.abandon_all()).chain(self.admin.take_waiting_clients()) {
+            out.respond(conn, Self::unavailable_response(LEASE_LOST));
         }
     }
 }

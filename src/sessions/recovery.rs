@@ -9,28 +9,28 @@ use std::time::{Duration, SystemTime};
 
 use crate::base::time::{Deadline, Now, whole_ms};
 use crate::store::{
-    ENDED_KEPT_MS, Edit, LeaseRow, PendingRow, PolicyRow, Recovered, RecoveredState, RejectionRow, SessionRow,
+    ENDED_KEPT_MS, Edit, LeaseRow, PendingRow, PolicyRow, RecoveredSessions, RecoveredState, RejectionRow, SessionRow,
     SessionStateRow, StoreError, SubscriptionRow,
 };
 use crate::wire::json;
 
 use super::Sessions;
-use super::announce::REPLAY_WINDOW;
+use super::delivery_mode::DeliveryMode;
 use super::event::EnvelopeVersion;
 use super::filter::SessionFilter;
 use super::mail::{SessionName, SessionRef};
-use super::mode::DeliveryMode;
-use super::owner::book::session::{Dormancy, HistorySpan, OpenSession, SessionStage, SessionSubscription};
-use super::owner::book::{SessionEnd, SessionStanding};
-use super::owner::desk::Desk;
-use super::owner::ledger::recent::Fingerprint;
+use super::owner::ledger::dedup::Fingerprint;
 use super::owner::ledger::rows;
 use super::owner::matching::SubscriptionRef;
+use super::owner::session_table::session::{Dormancy, HistorySpan, OpenSession, SessionStage, SessionSubscription};
+use super::owner::session_table::{SessionEnd, SessionLookup};
+use super::owner::state::OwnerState;
 use super::owner::subscriptions::updates::{self, SUPERSEDED};
-use super::owner::{SEQUENCES_RESERVED, SessionOwner, lives, routing, subscriptions};
+use super::owner::{SEQUENCES_RESERVED, SessionOwner, lifecycle, routing, subscriptions};
 use super::pending::retry::RetryPolicy;
 use super::pending::{Nack, Pending, PendingKey};
-use crate::protocol::moment::{Moment, milliseconds};
+use super::relay_events::REPLAY_WINDOW;
+use crate::protocol::moment::{Moment, unix_millis};
 
 /// Restores each core's sessions, subscriptions and pending deliveries. `cores` must hold all cores, in order.
 ///
@@ -38,18 +38,18 @@ use crate::protocol::moment::{Moment, milliseconds};
 /// The database cannot be read.
 pub fn recover(
     each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), StoreError>,
-    found: Recovered,
+    found: RecoveredSessions,
     cores: &mut [Sessions],
     time: SystemTime,
 ) -> Result<(), StoreError> {
-    recover_at(each_pending, found, RecoveredState::default(), cores, Moment { now: Now(0), time })
+    recover_with_state(each_pending, found, RecoveredState::default(), cores, Moment { now: Now(0), time })
 }
 
 /// Restores everything that [`recover`] does, and also session states, leases, nacks, recent events and the age of
 /// replayable history. All restored timers count from `at`.
-pub(crate) fn recover_at<E>(
+pub(crate) fn recover_with_state<E>(
     each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), E>,
-    mut found: Recovered,
+    mut found: RecoveredSessions,
     state: RecoveredState,
     cores: &mut [Sessions],
     at: Moment,
@@ -58,8 +58,13 @@ pub(crate) fn recover_at<E>(
     let core_of = |name: &str| usize::from(shared.owners.owner_of(name.as_bytes()).0);
     for row in state.ended {
         let end = if row.is_closed { SessionEnd::Closed } else { SessionEnd::Left };
-        let book = &mut cores[core_of(&row.name)].owner.desk().book;
-        book.remember_end(row.name.into(), None, end, deadline(row.ended_at_ms + ENDED_KEPT_MS, at));
+        let book = &mut cores[core_of(&row.name)].owner.state_mut().book;
+        book.record_ended_session(
+            row.name.into(),
+            None,
+            end,
+            deadline_from_unix_ms(row.ended_at_ms + ENDED_KEPT_MS, at),
+        );
     }
     let states: HashMap<_, _> = state.sessions.into_iter().map(|row| (row.session, row)).collect();
     let mut subscriptions: HashMap<_, Vec<_>> = HashMap::new();
@@ -73,12 +78,12 @@ pub(crate) fn recover_at<E>(
         let owner = &mut cores[core].owner;
         let mut rows = subscriptions.remove(&incarnation).unwrap_or_default();
         let version =
-            rows.extract_if(.., |row| row.mode == rows::VERSION_MODE).find_map(|row| EnvelopeVersion::of(&row.id));
+            rows.extract_if(.., |row| row.mode == rows::VERSION_MODE).find_map(|row| EnvelopeVersion::parse(&row.id));
         let of = restore_session(owner, row, states.get(&incarnation), version.unwrap_or_default(), at);
         let (mut superseded, current): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.mode == SUPERSEDED);
-        current.into_iter().for_each(|row| restore_subscription(owner.desk(), of, row, at));
+        current.into_iter().for_each(|row| restore_subscription(owner.state_mut(), of, row, at));
         superseded.sort_by_key(|row| row.number);
-        superseded.into_iter().for_each(|row| updates::restore(owner.desk(), of, row));
+        superseded.into_iter().for_each(|row| updates::restore_superseded(owner.state_mut(), of, row));
         owners.insert(incarnation, (core, of));
     }
     let arrivals: BTreeMap<_, _> =
@@ -86,56 +91,56 @@ pub(crate) fn recover_at<E>(
     each_pending(&mut |row| {
         if let Some(&(core, of)) = owners.get(&row.session) {
             let arrival = arrivals.range((row.session, row.sequence)..=(row.session, u64::MAX)).next();
-            let arrived_ms = arrival.map_or(milliseconds(at.time), |(_, ms)| *ms);
-            restore_delivery(cores[core].owner.desk(), of, row, arrived_ms, at);
+            let arrived_ms = arrival.map_or(unix_millis(at.time), |(_, ms)| *ms);
+            restore_delivery(cores[core].owner.state_mut(), of, row, arrived_ms, at);
         }
     })?;
     for row in state.leases {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            restore_lease(cores[core].owner.desk(), of, &row, at);
+            restore_lease(cores[core].owner.state_mut(), of, &row, at);
         }
     }
     for row in state.suspects {
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
-        let Some(session) = cores[core].owner.desk().book.get_mut(of) else { continue };
+        let Some(session) = cores[core].owner.state_mut().book.get_mut(of) else { continue };
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
         session.deliveries.restore_suspect(key);
     }
     for row in state.recent {
         // The wall clock may have been set back since the row was written.
         let window = shared.dedup.window;
-        let until = deadline(row.accepted_at_ms() + whole_ms(window), at).min(at.now.after(window));
+        let until = deadline_from_unix_ms(row.accepted_at_ms() + whole_ms(window), at).min(at.now.after(window));
         for (session, fingerprint) in row.events().filter(|_| !until.is_due(at.now)) {
             let fingerprint = Fingerprint(fingerprint);
             if let Some(&(core, _)) = owners.get(&session) {
-                cores[core].owner.desk().ledger.recent().insert(fingerprint, until, shared.dedup_capacity());
+                cores[core].owner.state_mut().ledger.dedup_window().insert(fingerprint, until, shared.dedup_capacity());
             } else if let Some(&(core, _)) = owners.get(&!session) {
-                // `Ledger::forget_event` wrote this record.
-                cores[core].owner.desk().ledger.recent().remove(fingerprint);
+                // `Ledger::remove_fingerprint` wrote this record.
+                cores[core].owner.state_mut().ledger.dedup_window().remove(fingerprint);
             }
         }
     }
     for row in state.rejections {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            restore_nack(cores[core].owner.desk(), of, row, at);
+            restore_nack(cores[core].owner.state_mut(), of, row, at);
         }
     }
     for row in state.history.into_iter().rev() {
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
-        let Some(session) = cores[core].owner.desk().book.get_mut(of) else { continue };
+        let Some(session) = cores[core].owner.state_mut().book.get_mut(of) else { continue };
         let events_from_here = row.events + session.restored.front().map_or(0, |span| span.events_from_here);
-        let expires_at = deadline(row.last_arrived_at_ms + whole_ms(REPLAY_WINDOW), at);
+        let expires_at = deadline_from_unix_ms(row.last_arrived_at_ms + whole_ms(REPLAY_WINDOW), at);
         session.restored.push_front(HistorySpan { end: row.last_sequence + 1, expires_at, events_from_here });
     }
     for (core, of) in owners.into_values() {
-        routing::trim_history(cores[core].owner.desk(), at, of);
-        cores[core].owner.desk().book.review(of);
+        routing::trim_history(cores[core].owner.state_mut(), at, of);
+        cores[core].owner.state_mut().book.refresh_session(of);
     }
     Ok(())
 }
 
 /// Stores each session's exact next sequence and state, when the process stops and no more events can arrive.
-pub(super) fn save_positions(desk: &mut Desk) {
+pub(super) fn save_positions(desk: &mut OwnerState) {
     let alive: Vec<_> = desk.book.iter().filter(|(_, session)| !session.has_ended()).map(|(of, _)| of).collect();
     for of in alive {
         // This may be called again while other protocols are still closing their connections.
@@ -146,14 +151,17 @@ pub(super) fn save_positions(desk: &mut Desk) {
             subscription,
             sequence: known.last_sequence,
         });
-        rows::session_with_state(session).into_iter().chain(reached).for_each(|edit| desk.ledger.keep(edit));
+        rows::session_and_state_edits(session)
+            .into_iter()
+            .chain(reached)
+            .for_each(|edit| desk.ledger.add_retried_edit(edit));
     }
     desk.ledger.commit();
 }
 
 /// Converts Unix milliseconds to the monotonic clock. A time in the past becomes `at.now`.
-fn deadline(wall_ms: u64, at: Moment) -> Deadline {
-    Deadline(at.now.0.saturating_add(wall_ms.saturating_sub(milliseconds(at.time))))
+fn deadline_from_unix_ms(wall_ms: u64, at: Moment) -> Deadline {
+    Deadline(at.now.0.saturating_add(wall_ms.saturating_sub(unix_millis(at.time))))
 }
 
 fn restore_session(
@@ -165,12 +173,12 @@ fn restore_session(
 ) -> SessionRef {
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
     // The process may have died while an earlier session of this name was ending or timing out.
-    if let Some(earlier) = owner.desk().book.find_exact(&wanted) {
-        owner.expire(at, earlier, "the session was already closing or timing out before the relay restarted");
+    if let Some(earlier) = owner.state_mut().book.find_exact(&wanted) {
+        owner.expire_session(at, earlier, "the session was already closing or timing out before the relay restarted");
     }
-    let desk = owner.desk();
-    if let SessionStanding::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
-        restore_dormant(desk, other, milliseconds(at.time), at);
+    let desk = owner.state_mut();
+    if let SessionLookup::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
+        restore_dormant(desk, other, unix_millis(at.time), at);
     }
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
@@ -181,19 +189,19 @@ fn restore_session(
     session.replayable_since = row.replayable_since;
     session.stays_until = at.now.after(desk.shared.limits.session_recovery_time);
     desk.shared.recover_session();
-    let recovered = desk.book.enter(session);
+    let recovered = desk.book.insert(session);
     match state.and_then(|state| state.dormant_since_ms) {
         Some(since_ms) => restore_dormant(desk, recovered, since_ms, at),
-        None => lives::announce_ready(desk, at, recovered),
+        None => lifecycle::announce_ready(desk, at, recovered),
     }
     recovered
 }
 
 /// Makes a restored session dormant. No client could connect while the relay was down, so a session whose expiry has
 /// passed still gets the recovery time.
-fn restore_dormant(desk: &mut Desk, of: SessionRef, since_ms: u64, at: Moment) {
+fn restore_dormant(desk: &mut OwnerState, of: SessionRef, since_ms: u64, at: Moment) {
     let limits = &desk.shared.limits;
-    let expires_at = match deadline(since_ms + whole_ms(limits.subscription_expiry), at) {
+    let expires_at = match deadline_from_unix_ms(since_ms + whole_ms(limits.subscription_expiry), at) {
         passed if passed.is_due(at.now) => at.now.after(limits.session_recovery_time.min(limits.subscription_expiry)),
         later => later,
     };
@@ -201,31 +209,31 @@ fn restore_dormant(desk: &mut Desk, of: SessionRef, since_ms: u64, at: Moment) {
 }
 
 /// Reserves a shared delivery for the named worker that held it, which may still be running it.
-fn restore_lease(desk: &mut Desk, of: SessionRef, row: &LeaseRow, at: Moment) {
+fn restore_lease(desk: &mut OwnerState, of: SessionRef, row: &LeaseRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     if session.deliveries.queues().options(row.subscription).is_some_and(|options| options.is_shared) {
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
-        let worker = session.viewers.expect(&row.worker);
+        let worker = session.viewers.reserve_worker_id(&row.worker);
         session.deliveries.restore_lease(key, worker, row.task_hash, row.timeout_ms, at.now);
     }
 }
 
-fn restore_nack(desk: &mut Desk, of: SessionRef, row: RejectionRow, at: Moment) {
+fn restore_nack(desk: &mut OwnerState, of: SessionRef, row: RejectionRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
     let Some(pending) = session.deliveries.remove(key) else { return };
     let nack = Nack { error: row.error.into(), retryable: row.retryable };
     session
         .deliveries
-        .track(key, pending.rejected_earlier(nack, milliseconds(at.time).saturating_sub(row.at_ms), at.now));
+        .track(key, pending.with_restored_nack(nack, unix_millis(at.time).saturating_sub(row.at_ms), at.now));
 }
 
-fn restore_subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, at: Moment) {
+fn restore_subscription(desk: &mut OwnerState, of: SessionRef, row: SubscriptionRow, at: Moment) {
     let filter = json::value_at(&row.filter, 0).and_then(|filter| SessionFilter::read(filter).ok());
     let (Some(session), Some(filter)) = (desk.book.get_mut(of), filter) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
-    let mode = DeliveryMode::of(&row.mode).unwrap_or_default();
-    session.deliveries.configure(row.number, subscriptions::stored_options(&row.filter, mode), at.now);
+    let mode = DeliveryMode::from_wire_name(&row.mode).unwrap_or_default();
+    session.deliveries.set_subscription_options(row.number, subscriptions::stored_options(&row.filter, mode), at.now);
     let subscription = SessionSubscription {
         id: row.id.into(),
         source: row.source.into(),
@@ -238,21 +246,23 @@ fn restore_subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, a
     };
     session.subscription_bytes += subscription.bytes();
     session.subscriptions.insert(row.number, subscription);
-    desk.subscribers.enter(&desk.book, SubscriptionRef { session: of, number: row.number });
+    desk.subscribers.insert(&desk.book, SubscriptionRef { session: of, number: row.number });
 }
 
-fn restore_delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, arrived_ms: u64, at: Moment) {
+fn restore_delivery(desk: &mut OwnerState, of: SessionRef, row: PendingRow, arrived_ms: u64, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };
     subscription.last_sequence = subscription.last_sequence.max(row.sequence);
-    let expires_at = row.expires_at_ms.map(|wall_ms| deadline(wall_ms, at));
-    let policy = row.policy.map_or_else(RetryPolicy::default, policy);
+    let expires_at = row.expires_at_ms.map(|wall_ms| deadline_from_unix_ms(wall_ms, at));
+    let policy = row.policy.map_or_else(RetryPolicy::default, policy_from_row);
     let pending = Pending::new(&row.event_id, policy, expires_at, row.previous_sequence);
-    let pending = pending.resumed(row.attempts, row.last_attempt_at_ms.unwrap_or(arrived_ms), at.now).interrupted();
+    let pending = pending
+        .with_restored_attempts(row.attempts, row.last_attempt_at_ms.unwrap_or(arrived_ms), at.now)
+        .interrupted_by_restart();
     session.deliveries.track(PendingKey { sequence: row.sequence, subscription: row.subscription }, pending);
 }
 
-fn policy(row: PolicyRow) -> RetryPolicy {
+fn policy_from_row(row: PolicyRow) -> RetryPolicy {
     let PolicyRow { max_attempts, backoff_ms, backoff_multiplier, max_backoff_ms, ack_timeout_ms } = row;
     RetryPolicy { max_attempts, backoff_ms, backoff_multiplier, max_backoff_ms, ack_timeout_ms }
 }

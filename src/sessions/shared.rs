@@ -10,7 +10,7 @@ use crate::limits::core_settings::CoreSettings;
 use crate::ops::metrics::Metrics;
 use crate::protocol::owners::{Owners, SharedCoreMask};
 
-use super::admin::claims::LetterClaims;
+use super::admin::claims::DeadLetterClaims;
 use super::event::TypeRule;
 
 /// The most memory that one remembered delivery takes, including the unused capacity of its containers.
@@ -25,7 +25,7 @@ pub(crate) struct DedupLimits {
 }
 
 impl DedupLimits {
-    pub(crate) const fn of(limits: &CoreSettings) -> Self {
+    pub(crate) const fn from_settings(limits: &CoreSettings) -> Self {
         Self { window: limits.session_dedup_window, entries_max: limits.session_dedup_bytes_max / DEDUP_ENTRY_BYTES }
     }
 }
@@ -47,7 +47,7 @@ pub struct SessionsShared {
     /// The cores that have subscriptions, and so receive posted events. A core joins before it confirms its first one.
     pub subscribing: Arc<SharedCoreMask>,
     /// The dead letters that are being redriven or deleted.
-    pub letters: LetterClaims,
+    pub letters: DeadLetterClaims,
     pub(crate) dedup: DedupLimits,
     /// Limits the warnings about new dead letters.
     pub(crate) dead_letter_log: Arc<LogThrottle>,
@@ -69,8 +69,8 @@ impl SessionsShared {
             open: Arc::default(),
             dormant: Arc::default(),
             subscribing: Arc::default(),
-            letters: LetterClaims::default(),
-            dedup: DedupLimits::of(CoreSettings::defaults()),
+            letters: DeadLetterClaims::default(),
+            dedup: DedupLimits::from_settings(CoreSettings::defaults()),
             dead_letter_log: Arc::default(),
             dedup_log: Arc::default(),
             queue_full_log: Arc::default(),

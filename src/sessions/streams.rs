@@ -11,14 +11,15 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use crate::engine::service::{ConnId, CoreId, Ending, Outbox, WebSocketClose, Work};
-use crate::limits::Room;
-use crate::protocol::binding::event_stream;
-use crate::protocol::by_conn::ByConn;
-use crate::protocol::run_group::RunGroup;
+use crate::limits::QueueShare;
+use crate::protocol::binding::sse_response_start;
+use crate::protocol::broadcast_group::BroadcastGroup;
+use crate::protocol::conn_map::ConnMap;
 use crate::protocol::shares::SESSIONS;
 use crate::wire::http1::chunk::StreamFraming;
 
-use super::mail::{Attached, LogPage, LogPlace, Outbound, SessionMail, SessionRef, StreamOrder};
+use super::mail::{AttachReply, LogPage, LogPosition, Outbound, SessionMail, SessionRef, StreamOrder};
+pub use crate::sessions::compat::streams::*;
 
 const CLOSED_PER_TURN: usize = 1024;
 const SHUTTING_DOWN: &[u8] = b": shutting-down\n\n";
@@ -41,7 +42,7 @@ enum StreamStage {
     /// It waits for the owner to attach it.
     Attaching,
     /// It reads pages, and requests this position once its write queue is empty. `None` while a page is in flight.
-    Reading(SessionAddress, Option<LogPlace>),
+    Reading(SessionAddress, Option<LogPosition>),
     /// It receives live text, and has this index in its group.
     Live(SessionAddress, u32),
 }
@@ -49,7 +50,7 @@ enum StreamStage {
 /// One session's streams on this core. The live ones are grouped by framing.
 #[derive(Debug, Default)]
 struct LocalStreams {
-    groups: [RunGroup<ConnId>; 2],
+    groups: [BroadcastGroup<ConnId>; 2],
     /// The number of streams, live or not.
     streams: usize,
     /// The live streams that must empty their write queues before the owner gets `Taken`.
@@ -61,7 +62,7 @@ struct LocalStreams {
 /// The event streams of one core.
 #[derive(Debug, Default)]
 pub struct Streams {
-    streams: ByConn<SessionStream>,
+    streams: ConnMap<SessionStream>,
     by_session: HashMap<SessionAddress, LocalStreams>,
     /// The sessions with live text that is not in the write queues yet.
     fresh: Vec<SessionAddress>,
@@ -71,14 +72,14 @@ pub struct Streams {
 
 impl Streams {
     /// Registers a stream that waits for the owner to attach it.
-    pub fn ask(&mut self, conn: ConnId, framing: StreamFraming) {
+    pub fn register_pending(&mut self, conn: ConnId, framing: StreamFraming) {
         self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Attaching });
         self.attaching += 1;
     }
 
     /// Starts the response of an attached stream, or detaches the stream if its client has disconnected meanwhile.
-    pub fn attach(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, conn: ConnId, to: Attached) {
-        let Attached { session, heartbeat } = to;
+    pub fn attach(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, conn: ConnId, to: AttachReply) {
+        let AttachReply { session, heartbeat } = to;
         let address = SessionAddress { owner, session };
         let Some(stream) = self.streams.get_mut(conn) else {
             sent.push_back((owner, SessionMail::Detach { conn, session }));
@@ -87,18 +88,18 @@ impl Streams {
         stream.stage = StreamStage::Reading(address, None);
         self.attaching -= 1;
         self.by_session.entry(address).or_default().streams += 1;
-        out.open_event_stream(conn, event_stream(SESSIONS.group, b": heartbeat\n\n", heartbeat));
+        out.open_event_stream(conn, sse_response_start(SESSIONS.group, b": heartbeat\n\n", heartbeat));
     }
 
     /// Forgets a stream that the owner rejected. Returns whether its client still awaits a response.
-    pub fn refuse(&mut self, conn: ConnId) -> bool {
+    pub fn remove_rejected(&mut self, conn: ConnId) -> bool {
         let was_attaching = self.streams.remove(conn).is_some();
         self.attaching -= usize::from(was_attaching);
         was_attaching
     }
 
     /// Writes a page to a stream, which becomes live after the last one.
-    pub fn read(&mut self, out: &mut dyn Outbox, conn: ConnId, page: LogPage) {
+    pub fn write_page(&mut self, out: &mut dyn Outbox, conn: ConnId, page: LogPage) {
         let Some(stream) = self.streams.get_mut(conn) else { return };
         let StreamStage::Reading(address, _) = stream.stage else { return };
         let framing = stream.framing;
@@ -117,9 +118,9 @@ impl Streams {
             out.end_event_stream(conn, b"");
             return;
         }
-        self.settle(out, address);
+        self.flush_live_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
-        let place = local.groups[index(framing)].join(conn, conn);
+        let place = local.groups[framing_index(framing)].join(conn, conn);
         if let Some(stream) = self.streams.get_mut(conn) {
             stream.stage = StreamStage::Live(address, place);
         }
@@ -135,28 +136,34 @@ impl Streams {
             }
             Some(StreamStage::Live(address, _)) => {
                 let address = *address;
-                self.note_drained(sent, address, conn);
+                self.mark_drained(sent, address, conn);
             }
             Some(StreamStage::Attaching) | None => {}
         }
     }
 
     /// Sends the owner `Taken` once all live streams of a session have emptied their write queues.
-    pub fn pace(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, session: SessionRef) {
+    pub fn confirm_when_drained(
+        &mut self,
+        out: &mut dyn Outbox,
+        sent: &mut Outbound,
+        owner: CoreId,
+        session: SessionRef,
+    ) {
         let address = SessionAddress { owner, session };
-        self.settle(out, address);
+        self.flush_live_text(out, address);
         let local = self.by_session.get_mut(&address);
         let Some(local) = local.filter(|local| local.groups.iter().any(|group| !group.members().is_empty())) else {
             return sent.push_back((owner, SessionMail::Taken { session }));
         };
-        for member in local.groups.iter().flat_map(RunGroup::members) {
+        for member in local.groups.iter().flat_map(BroadcastGroup::members) {
             local.undrained.insert(member.conn);
             out.notify_drained(member.conn);
         }
     }
 
     /// Stops waiting for one stream, and sends `Taken` if it was the last.
-    fn note_drained(&mut self, sent: &mut Outbound, SessionAddress { owner, session }: SessionAddress, conn: ConnId) {
+    fn mark_drained(&mut self, sent: &mut Outbound, SessionAddress { owner, session }: SessionAddress, conn: ConnId) {
         let Some(local) = self.by_session.get_mut(&SessionAddress { owner, session }) else { return };
         if local.undrained.remove(&conn) && local.undrained.is_empty() {
             sent.push_back((owner, SessionMail::Taken { session }));
@@ -164,7 +171,7 @@ impl Streams {
     }
 
     /// Frames live text for a session's live streams. Returns their number.
-    pub fn hear(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, text: &[u8]) -> usize {
+    pub fn frame_live_text(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, text: &[u8]) -> usize {
         let address = SessionAddress { owner, session };
         let Some(local) = self.by_session.get_mut(&address) else { return 0 };
         let mut listeners = 0;
@@ -174,11 +181,11 @@ impl Streams {
             }
             let mut framed = Vec::with_capacity(text.len() + 16);
             framing.encode(&mut framed, text);
-            let run = out.write_run(SESSIONS.lane(index(framing)), &framed);
-            if group.is_settled() {
+            let run = out.write_run(SESSIONS.lane(framing_index(framing)), &framed);
+            if group.is_flushed() {
                 self.fresh.push(address);
             }
-            group.add(run, Room::Whole);
+            group.add_frame(run, QueueShare::Whole);
             listeners += group.members().len();
         }
         listeners
@@ -204,10 +211,10 @@ impl Streams {
     /// Closes an ended session's live streams after their queued text.
     pub fn end(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef) {
         let address = SessionAddress { owner, session };
-        self.settle(out, address);
+        self.flush_live_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
         local.is_over = true;
-        for member in local.groups.iter().flat_map(RunGroup::members) {
+        for member in local.groups.iter().flat_map(BroadcastGroup::members) {
             out.end_event_stream(member.conn, b"");
         }
     }
@@ -219,14 +226,14 @@ impl Streams {
         sent: &mut Outbound,
         owner: CoreId,
         session: SessionRef,
-        from: LogPlace,
+        from: LogPosition,
     ) {
         let address = SessionAddress { owner, session };
-        self.settle(out, address);
+        self.flush_live_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
         let groups = std::mem::take(&mut local.groups);
-        for conn in groups.iter().flat_map(RunGroup::members).map(|member| member.conn) {
-            self.note_drained(sent, address, conn);
+        for conn in groups.iter().flat_map(BroadcastGroup::members).map(|member| member.conn) {
+            self.mark_drained(sent, address, conn);
             if let Some(stream) = self.streams.get_mut(conn) {
                 stream.stage = StreamStage::Reading(address, Some(from));
                 out.notify_drained(conn);
@@ -235,20 +242,26 @@ impl Streams {
     }
 
     /// Carries out an instruction for one stream, unless the stream has gone.
-    pub(crate) fn apply_order(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId, order: StreamOrder) {
+    pub(crate) fn apply_instruction(
+        &mut self,
+        out: &mut dyn Outbox,
+        sent: &mut Outbound,
+        conn: ConnId,
+        order: StreamOrder,
+    ) {
         let Some(&mut SessionStream { framing, stage }) = self.streams.get_mut(conn) else { return };
         match order {
             StreamOrder::Send(text) => {
                 let StreamStage::Live(address, _) = stage else { return };
-                self.settle(out, address);
+                self.flush_live_text(out, address);
                 let mut framed = Vec::with_capacity(text.len() + 16);
                 framing.encode(&mut framed, &text);
-                // The owner limits how much of this is queued (`owner/book/flow.rs`).
+                // The owner limits how much of this is queued (`owner/session_table/flow_control.rs`).
                 out.push_always(conn, &framed, 0);
             }
             StreamOrder::End => {
                 out.tolerate_stalls(conn, false);
-                self.leave(out, sent, conn);
+                self.remove(out, sent, conn);
                 out.end_event_stream(conn, b"");
             }
             StreamOrder::TolerateStalls(tolerate) => out.tolerate_stalls(conn, tolerate),
@@ -256,33 +269,33 @@ impl Streams {
     }
 
     /// Moves this iteration's live text to the streams' write queues.
-    pub fn settle_all(&mut self, out: &mut dyn Outbox) {
+    pub fn flush_all_live_text(&mut self, out: &mut dyn Outbox) {
         // Each subscriber has a session of its own, so a broadcast arrives here as text for many sessions at once.
         let audience = self.fresh.len();
         while let Some(address) = self.fresh.pop() {
-            self.settle_among(out, address, audience);
+            self.flush_live_text_for_audience(out, address, audience);
         }
     }
 
-    fn settle(&mut self, out: &mut dyn Outbox, address: SessionAddress) {
-        self.settle_among(out, address, 1);
+    fn flush_live_text(&mut self, out: &mut dyn Outbox, address: SessionAddress) {
+        self.flush_live_text_for_audience(out, address, 1);
     }
 
     /// Queues the live text of a session that is one of `audience` with new text.
-    fn settle_among(&mut self, out: &mut dyn Outbox, address: SessionAddress, audience: usize) {
+    fn flush_live_text_for_audience(&mut self, out: &mut dyn Outbox, address: SessionAddress, audience: usize) {
         let Some(local) = self.by_session.get_mut(&address) else { return };
-        for group in local.groups.iter_mut().filter(|group| !group.is_settled()) {
-            group.set_audience(audience);
-            let settled = group.settle(out);
-            group.recycle(settled.pieces);
+        for group in local.groups.iter_mut().filter(|group| !group.is_flushed()) {
+            group.set_consumer_count(audience);
+            let settled = group.flush(out);
+            group.reuse_allocation(settled.pieces);
             for behind in settled.behind {
-                cut(out, behind.member.conn);
+                disconnect_slow_stream(out, behind.member.conn);
             }
         }
     }
 
     /// Removes a stream, and notifies the owner if it was attached.
-    pub fn leave(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {
+    pub fn remove(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {
         let Some(SessionStream { framing, stage }) = self.streams.remove(conn) else { return };
         let address = match stage {
             StreamStage::Attaching => {
@@ -291,9 +304,9 @@ impl Streams {
             }
             StreamStage::Reading(address, _) => address,
             StreamStage::Live(address, place) => {
-                self.settle(out, address);
-                self.leave_group(address, framing, place);
-                self.note_drained(sent, address, conn);
+                self.flush_live_text(out, address);
+                self.remove_from_group(address, framing, place);
+                self.mark_drained(sent, address, conn);
                 address
             }
         };
@@ -306,16 +319,16 @@ impl Streams {
         }
     }
 
-    fn leave_group(&mut self, address: SessionAddress, framing: StreamFraming, place: u32) {
+    fn remove_from_group(&mut self, address: SessionAddress, framing: StreamFraming, place: u32) {
         let Some(local) = self.by_session.get_mut(&address) else { return };
-        let moved = local.groups[index(framing)].leave(place);
+        let moved = local.groups[framing_index(framing)].leave(place);
         if let Some(stream) = moved.and_then(|conn| self.streams.get_mut(conn)) {
             stream.stage = StreamStage::Live(address, place);
         }
     }
 
     /// Returns an attached stream's session and the core that owns it.
-    pub(super) fn session_of(&self, conn: ConnId) -> Option<(CoreId, SessionRef)> {
+    pub(super) fn attached_session(&self, conn: ConnId) -> Option<(CoreId, SessionRef)> {
         match self.streams.get(conn)?.stage {
             StreamStage::Reading(address, _) | StreamStage::Live(address, _) => Some((address.owner, address.session)),
             StreamStage::Attaching => None,
@@ -324,7 +337,7 @@ impl Streams {
 
     /// Returns whether any stream waits to be attached.
     #[must_use]
-    pub fn is_asking(&self) -> bool {
+    pub fn has_pending_attach(&self) -> bool {
         self.attaching > 0
     }
 
@@ -335,8 +348,8 @@ impl Streams {
     }
 
     /// Closes all open streams without notifying their owners. Returns the streams that still wait to be attached.
-    pub(super) fn abandon(&mut self, out: &mut dyn Outbox) -> Vec<ConnId> {
-        self.settle_all(out);
+    pub(super) fn abandon_all(&mut self, out: &mut dyn Outbox) -> Vec<ConnId> {
+        self.flush_all_live_text(out);
         let mut attaching = Vec::new();
         for (conn, stream) in std::mem::take(self).streams.iter() {
             match stream.stage {
@@ -348,7 +361,7 @@ impl Streams {
     }
 
     /// Closes a batch of streams with a `shutting-down` comment.
-    pub fn say_goodbye(&mut self, out: &mut dyn Outbox) -> Work {
+    pub fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
         let some: Vec<ConnId> = self.streams.iter().map(|(conn, _)| conn).take(CLOSED_PER_TURN).collect();
         for conn in some {
             out.end_event_stream(conn, SHUTTING_DOWN);
@@ -360,7 +373,7 @@ impl Streams {
 
 const FRAMINGS: [StreamFraming; 2] = [StreamFraming::Chunked, StreamFraming::UntilClose];
 
-const fn index(framing: StreamFraming) -> usize {
+const fn framing_index(framing: StreamFraming) -> usize {
     match framing {
         StreamFraming::Chunked => 0,
         StreamFraming::UntilClose => 1,
@@ -368,7 +381,7 @@ const fn index(framing: StreamFraming) -> usize {
 }
 
 /// Disconnects a stream whose write queue is full. Its client can resume with `Last-Event-ID`.
-pub fn cut(out: &mut dyn Outbox, conn: ConnId) {
+pub fn disconnect_slow_stream(out: &mut dyn Outbox, conn: ConnId) {
     // An event stream has no close code.
     out.cut(conn, b"", WebSocketClose { code: 0, reason: "" }, Ending::SlowConsumer);
 }

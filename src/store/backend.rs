@@ -4,7 +4,7 @@ use std::error::Error;
 
 use super::delivery_edit::DeliveryEdit;
 use super::query::StoreQuery;
-use super::rows::{Edit, Found};
+use super::rows::{Edit, QueryResult};
 use crate::wire::json::value_at;
 
 pub(super) type BackendResult<T> = Result<T, Box<dyn Error>>;
@@ -26,15 +26,15 @@ pub(super) trait StoreBackend {
         delivery_edits: &'a [DeliveryEdit],
     ) -> BackendResult<()>;
 
-    fn query(&mut self, query: &StoreQuery) -> BackendResult<Found>;
+    fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult>;
 
     /// Does one small step of cleanup. Returns whether more remains.
     fn clean_up(&mut self) -> BackendResult<bool>;
 
-    fn dead_letters(&self) -> DeadLetterCount;
+    fn dead_letter_count(&self) -> DeadLetterCount;
 
     /// Returns the name of the session that last lost a dead letter to the limit.
-    fn last_evicted(&self) -> &str;
+    fn last_evicted_session(&self) -> &str;
 
     /// Sets disk space aside, so that acks can still be written when the disk is full.
     fn reserve_space(&mut self) -> BackendResult<()> {
@@ -66,7 +66,7 @@ pub(super) struct DeadLetterCount {
 
 /// Returns whether a late ack settles a dead letter with the ack's event id. If the dead letter was never sent or has
 /// another sequence, the ack must be about another event with the same id.
-pub(super) fn is_acknowledged(payload: &[u8], sequence: Option<u64>) -> bool {
+pub(super) fn ack_matches_dead_letter(payload: &[u8], sequence: Option<u64>) -> bool {
     let payload = std::str::from_utf8(payload).ok().and_then(|text| value_at(text, 0));
     let member = |name| payload?.member(name)?.text.parse::<u64>().ok();
     member("attempts") != Some(0) && sequence.zip(member("sequence")).is_none_or(|(acked, own)| acked == own)

@@ -29,14 +29,14 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// The copies get their final names only after all of them are complete and on disk.
 pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
-    let names = databases_in(source, "back up", "set --data-dir to the relay's data directory")?;
-    check_unused(target)?;
+    let names = find_databases(source, "back up", "set --data-dir to the relay's data directory")?;
+    check_target_unused(target)?;
     // The lock keeps relays and other backups out of the target.
     let _lock = DataDirectory::create_and_lock(target, LOCK)?;
-    check_unused(target)?;
-    write_partial_copies(&names, source, target, directory::create_own)
+    check_target_unused(target)?;
+    write_partial_copies(&names, source, target, directory::create_for_current_user)
         .map_err(|error| format!("{error}; no backup was made"))?;
-    let finished = put_in_place(&names, target)
+    let finished = rename_partial_copies(&names, target)
         .map_err(|error| format!("cannot finish the backup in {}: {error}; do not use this backup", target.display()));
     Ok(finished?)
 }
@@ -46,9 +46,10 @@ pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn
 ///
 /// Each restore gives the databases new cursors, so a backup can be restored any number of times.
 pub(crate) fn restore(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
-    let names = databases_in(source, "restore", "name a directory that `aep-relay backup` has written")?;
-    let is_used = |name: &&str| names.contains(name) || target.join(lock_of(name)).exists();
-    let locks = DATABASES.into_iter().filter(is_used).map(|name| DataDirectory::create_and_lock(target, lock_of(name)));
+    let names = find_databases(source, "restore", "name a directory that `aep-relay backup` has written")?;
+    let is_used = |name: &&str| names.contains(name) || target.join(lock_file_name(name)).exists();
+    let locks =
+        DATABASES.into_iter().filter(is_used).map(|name| DataDirectory::create_and_lock(target, lock_file_name(name)));
     let _locks = locks.collect::<Result<Vec<_>, _>>().map_err(|error| match error {
         StoreError::Locked(path, _) => format!("a relay is using {}; stop it first", path.display()),
         error => error.to_string(),
@@ -60,7 +61,7 @@ pub(crate) fn restore(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<
     }
     write_partial_copies(&names, source, target, directory::create_new)
         .map_err(|error| format!("{error}; nothing was restored"))?;
-    let finished = put_in_place(&names, target).map_err(|error| {
+    let finished = rename_partial_copies(&names, target).map_err(|error| {
         format!("cannot finish the restore in {}: {error}; repeat it before you start the relay", target.display())
     });
     Ok(finished?)
@@ -83,7 +84,7 @@ fn check_restorable(database: &Path, name: &str) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn lock_of(database: &str) -> &'static str {
+fn lock_file_name(database: &str) -> &'static str {
     match database {
         ACCOUNTS_FILE => accounts::LOCK,
         HISTORY_FILE => history::LOCK,
@@ -91,7 +92,7 @@ fn lock_of(database: &str) -> &'static str {
     }
 }
 
-fn databases_in(source: &Path, action: &str, advice: &str) -> Result<Vec<&'static str>, String> {
+fn find_databases(source: &Path, action: &str, advice: &str) -> Result<Vec<&'static str>, String> {
     let unreadable = |error| format!("cannot read {}: {error}; {advice}, and check its permissions", source.display());
     let mut names = Vec::new();
     for name in DATABASES {
@@ -103,7 +104,7 @@ fn databases_in(source: &Path, action: &str, advice: &str) -> Result<Vec<&'stati
     Ok(names)
 }
 
-fn partial(target: &Path, name: &str) -> PathBuf {
+fn partial_copy_path(target: &Path, name: &str) -> PathBuf {
     target.join(format!("{name}.partial"))
 }
 
@@ -112,11 +113,11 @@ type CreateFile = fn(&Path) -> std::io::Result<File>;
 
 /// Copies every database to a temporary name in `target`, or none of them.
 fn write_partial_copies(names: &[&str], source: &Path, target: &Path, create: CreateFile) -> Result<(), String> {
-    let remove_all = || names.iter().for_each(|name| drop(fs::remove_file(partial(target, name))));
+    let remove_all = || names.iter().for_each(|name| drop(fs::remove_file(partial_copy_path(target, name))));
     remove_all();
     names.iter().try_for_each(|name| {
         let database = source.join(name);
-        vacuum_into(&database, &partial(target, name), create).map_err(|error| {
+        vacuum_into(&database, &partial_copy_path(target, name), create).map_err(|error| {
             remove_all();
             format!("cannot copy {} to {}: {error}", database.display(), target.display())
         })
@@ -124,7 +125,7 @@ fn write_partial_copies(names: &[&str], source: &Path, target: &Path, create: Cr
 }
 
 /// Gives the copies their final names, and returns their paths.
-fn put_in_place(names: &[&str], target: &Path) -> std::io::Result<Vec<PathBuf>> {
+fn rename_partial_copies(names: &[&str], target: &Path) -> std::io::Result<Vec<PathBuf>> {
     let directory = File::open(target)?;
     for name in names {
         // SQLite would apply the replaced database's log to the copy, so the log must be gone first.
@@ -135,14 +136,14 @@ fn put_in_place(names: &[&str], target: &Path) -> std::io::Result<Vec<PathBuf>> 
             }
         }
         directory.sync_all()?;
-        fs::rename(partial(target, name), target.join(name))?;
+        fs::rename(partial_copy_path(target, name), target.join(name))?;
     }
     directory.sync_all()?;
     Ok(names.iter().map(|name| target.join(name)).collect())
 }
 
 /// Refuses a target that holds a database, or a leftover journal that SQLite would apply to the copy.
-fn check_unused(target: &Path) -> Result<(), String> {
+fn check_target_unused(target: &Path) -> Result<(), String> {
     let files = |name| ["", "-wal", "-journal"].map(|suffix| target.join(format!("{name}{suffix}")));
     match DATABASES.into_iter().flat_map(files).find(|path| path.exists()) {
         Some(path) => Err(format!("{} already exists; back up to a new directory", path.display())),
@@ -163,7 +164,7 @@ fn vacuum_into(database: &Path, copy: &Path, create: CreateFile) -> Result<(), B
     if database.ends_with(DELIVERY_FILE) {
         skip_sequences(&open_copy(&copy)?)?;
     } else if database.ends_with(HISTORY_FILE) {
-        history::mark_copy(&open_copy(&copy)?)?;
+        history::mark_gap_in_copy(&open_copy(&copy)?)?;
     }
     Ok(file.sync_all()?)
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a failed transaction changes neither the file nor the dead letter counters.
 
-mod letters;
+mod dead_letters;
 mod state;
 
 use std::collections::BTreeMap;
@@ -15,7 +15,9 @@ use crate::store::backend::DeadLetterCount;
 use crate::store::decode::{FromRow, RowReader};
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::query::StoreQuery;
-use crate::store::rows::{DeadLetterRow, Edit, EventRow, Found, PendingRow, Question, SessionRow, SubscriptionRow};
+use crate::store::rows::{
+    DeadLetterRow, DeliveryQuery, Edit, EventRow, PendingRow, QueryResult, SessionRow, SubscriptionRow,
+};
 
 /// The SQLite connection, with the counters and cleanup work that are tracked in memory.
 #[derive(Debug)]
@@ -45,7 +47,7 @@ impl Database {
     pub(super) fn new(connection: Connection, dead_letters_max: u64) -> Result<Self> {
         connection.set_prepared_statement_cache_capacity(64);
         let held = connection.query_row("SELECT count(*) FROM dead_letter", [], |row| row.get::<_, i64>(0))?;
-        let dead_letters = DeadLetterCount { held: unsigned(held), evictions: 0, acknowledged: 0 };
+        let dead_letters = DeadLetterCount { held: to_unsigned(held), evictions: 0, acknowledged: 0 };
         // Reads one index entry per session instead of scanning all events.
         let ended = "WITH RECURSIVE holder (session) AS (
                          SELECT min(session) FROM event
@@ -77,11 +79,11 @@ impl Database {
         &self.connection
     }
 
-    pub(super) const fn dead_letters(&self) -> DeadLetterCount {
+    pub(super) const fn dead_letter_count(&self) -> DeadLetterCount {
         self.dead_letters
     }
 
-    pub(super) fn last_evicted(&self) -> &str {
+    pub(super) fn last_evicted_session(&self) -> &str {
         &self.last_evicted
     }
 
@@ -90,20 +92,20 @@ impl Database {
     pub(super) fn recover(&self, block: u64) -> Result<(Vec<SessionRow>, Vec<SubscriptionRow>)> {
         let transaction = self.connection.unchecked_transaction()?;
         self.connection.execute("DELETE FROM pending WHERE session NOT IN (SELECT incarnation FROM session)", [])?;
-        let sessions = self.all("SELECT * FROM session ORDER BY incarnation")?;
-        let subscriptions = self.all("SELECT * FROM subscription ORDER BY session, number")?;
+        let sessions = self.query_all("SELECT * FROM session ORDER BY incarnation")?;
+        let subscriptions = self.query_all("SELECT * FROM subscription ORDER BY session, number")?;
         let reserve = "UPDATE session SET sequence_reserved = sequence_reserved + ?1";
-        self.connection.execute(reserve, [signed(block)])?;
+        self.connection.execute(reserve, [to_signed(block)])?;
         transaction.commit()?;
         Ok((sessions, subscriptions))
     }
 
-    fn all<T: FromRow>(&self, query: &str) -> Result<Vec<T>> {
+    fn query_all<T: FromRow>(&self, query: &str) -> Result<Vec<T>> {
         self.connection.prepare(query)?.query_map([], |row| T::from_row(row))?.collect()
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
-    pub(super) fn each_pending(&self, mut take: impl FnMut(PendingRow)) -> Result<()> {
+    pub(super) fn for_each_pending(&self, mut take: impl FnMut(PendingRow)) -> Result<()> {
         let query = "SELECT * FROM pending ORDER BY session, sequence, subscription";
         let mut statement = self.connection.prepare(query)?;
         let mut rows = statement.query([])?;
@@ -114,26 +116,30 @@ impl Database {
     }
 
     /// Applies `edits` in one transaction.
-    pub(super) fn edit<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
-        self.edit_with(edits, &[])
+    pub(super) fn apply_edits<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
+        self.apply_with_delivery_edits(edits, &[])
     }
 
     /// Applies `edits` and then `delivery_edits` in one transaction.
-    pub(super) fn edit_with<'a>(
+    pub(super) fn apply_with_delivery_edits<'a>(
         &mut self,
         edits: impl Iterator<Item = &'a Edit>,
         delivery_edits: &[DeliveryEdit],
     ) -> Result<()> {
         let before = self.dead_letters;
-        let result = self.try_edit(edits, delivery_edits);
+        let result = self.try_apply_edits(edits, delivery_edits);
         if result.is_err() {
             self.dead_letters = before;
         }
         result
     }
 
-    fn try_edit<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, delivery_edits: &[DeliveryEdit]) -> Result<()> {
-        self.run("BEGIN IMMEDIATE", &[])?;
+    fn try_apply_edits<'a>(
+        &mut self,
+        edits: impl Iterator<Item = &'a Edit>,
+        delivery_edits: &[DeliveryEdit],
+    ) -> Result<()> {
+        self.execute_counting_rows("BEGIN IMMEDIATE", &[])?;
         let applied = edits.into_iter().try_for_each(|edit| self.apply(edit));
         let applied = applied.and_then(|()| delivery_edits.iter().try_for_each(|edit| self.apply_delivery_edit(edit)));
         // A subscription's cursor must outlive its last pending row.
@@ -141,15 +147,15 @@ impl Database {
         let mut cursors =
             settled.map(|((session, subscription), sequence)| Edit::Reach { session, subscription, sequence });
         let applied = applied.and_then(|()| cursors.try_for_each(|edit| self.apply(&edit)));
-        let result = applied.and_then(|()| self.run("COMMIT", &[]));
+        let result = applied.and_then(|()| self.execute_counting_rows("COMMIT", &[]));
         if result.is_err() && !self.connection.is_autocommit() {
-            self.run("ROLLBACK", &[])?;
+            self.execute_counting_rows("ROLLBACK", &[])?;
         }
         result.map(|_| ())
     }
 
     /// Runs a cached statement, and returns the number of changed rows.
-    fn run(&self, statement: &str, values: &[&dyn ToSql]) -> Result<usize> {
+    fn execute_counting_rows(&self, statement: &str, values: &[&dyn ToSql]) -> Result<usize> {
         self.connection.prepare_cached(statement)?.execute(values)
     }
 
@@ -160,27 +166,27 @@ impl Database {
             Edit::SaveSubscription(row) => self.save_subscription(row),
             Edit::Reach { session, subscription, sequence } => self.execute(
                 "UPDATE subscription SET last_sequence = ?3 WHERE session = ?1 AND number = ?2 AND last_sequence < ?3",
-                params![signed(*session), subscription, signed(*sequence)],
+                params![to_signed(*session), subscription, to_signed(*sequence)],
             ),
             Edit::DropSubscription { session, subscription } => {
-                let key = params![signed(*session), subscription];
+                let key = params![to_signed(*session), subscription];
                 self.execute("DELETE FROM subscription WHERE session = ?1 AND number = ?2", key)?;
                 self.execute("DELETE FROM pending WHERE session = ?1 AND subscription = ?2", key)
             }
             Edit::SaveEvent(row) => self.save_event(row),
             Edit::DropEvents { session, sequences } => self.drop_events(*session, sequences),
-            Edit::Track(row) => self.track(row),
+            Edit::Track(row) => self.save_pending_delivery(row),
             Edit::Attempt { session, sequence, subscription, attempts, at_ms } => self.execute(
                 "UPDATE pending SET attempts = ?4, last_attempt_at_ms = ?5
                  WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
-                params![signed(*session), signed(*sequence), subscription, attempts, signed(*at_ms)],
+                params![to_signed(*session), to_signed(*sequence), subscription, attempts, to_signed(*at_ms)],
             ),
             Edit::Settle { session, sequence, subscription } => {
                 let highest = self.settled.entry((*session, *subscription)).or_default();
                 *highest = (*highest).max(*sequence);
                 self.execute(
                     "DELETE FROM pending WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
-                    params![signed(*session), signed(*sequence), subscription],
+                    params![to_signed(*session), to_signed(*sequence), subscription],
                 )
             }
             Edit::SaveSessionState(row) => self.save_session_state(row),
@@ -191,7 +197,8 @@ impl Database {
             }
             Edit::SaveDeadLetter(row) => self.save_dead_letter(row),
             Edit::DropDeadLetter(id) => {
-                self.dead_letters.held -= self.run("DELETE FROM dead_letter WHERE id = ?1", &[id])? as u64;
+                self.dead_letters.held -=
+                    self.execute_counting_rows("DELETE FROM dead_letter WHERE id = ?1", &[id])? as u64;
                 Ok(())
             }
         }
@@ -199,7 +206,7 @@ impl Database {
 
     /// Runs a cached statement, and ignores the number of changed rows.
     fn execute(&self, statement: &str, values: &[&dyn ToSql]) -> Result<()> {
-        self.run(statement, values).map(|_| ())
+        self.execute_counting_rows(statement, values).map(|_| ())
     }
 
     fn save_session(&self, row: &SessionRow) -> Result<()> {
@@ -211,36 +218,36 @@ impl Database {
              ON CONFLICT DO UPDATE SET name = ?2, tenant = ?3, heartbeat_ms = ?4, sequence_reserved = ?5,
                  replayable_since = coalesce(?6, replayable_since), created_at_ms = ?7",
             params![
-                signed(row.incarnation),
+                to_signed(row.incarnation),
                 name,
                 tenant,
-                signed(row.heartbeat_ms),
-                signed(row.sequence_reserved),
-                row.replayable_since.map(signed),
-                signed(row.created_at_ms),
+                to_signed(row.heartbeat_ms),
+                to_signed(row.sequence_reserved),
+                row.replayable_since.map(to_signed),
+                to_signed(row.created_at_ms),
             ],
         )
     }
 
     fn end_session(&mut self, session: u64) -> Result<()> {
-        let key = params![signed(session)];
+        let key = params![to_signed(session)];
         self.execute("DELETE FROM session WHERE incarnation = ?1", key)?;
         self.execute("DELETE FROM subscription WHERE session = ?1", key)?;
-        self.ended.push(signed(session));
+        self.ended.push(to_signed(session));
         self.execute("DELETE FROM pending WHERE session = ?1", key)
     }
 
     fn save_subscription(&self, row: &SubscriptionRow) -> Result<()> {
         let SubscriptionRow { number, id, source, filter, mode, .. } = row;
-        let (created, last) = (signed(row.created_at_ms), signed(row.last_sequence));
+        let (created, last) = (to_signed(row.created_at_ms), to_signed(row.last_sequence));
         self.execute(
             "INSERT OR REPLACE INTO subscription VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
-            params![signed(row.session), number, id, source, filter, mode, created, last],
+            params![to_signed(row.session), number, id, source, filter, mode, created, last],
         )
     }
 
     fn save_event(&self, row: &EventRow) -> Result<()> {
-        let (arrived, expires) = (signed(row.arrived_at_ms), row.expires_at_ms.map(signed));
+        let (arrived, expires) = (to_signed(row.arrived_at_ms), row.expires_at_ms.map(to_signed));
         let split = SPLIT_BYTES.contains(&row.posted.len()).then(|| std::str::from_utf8(&row.posted).ok()).flatten();
         let (head, tail) =
             row.posted.split_at(split.map_or(row.posted.len(), |text| text.floor_char_boundary(HEAD_BYTES)));
@@ -249,11 +256,11 @@ impl Database {
             self.execute("INSERT INTO event_tail (tail) VALUES (?1)", params![ValueRef::Text(tail)])?;
             tail_id = Some(self.connection.last_insert_rowid());
         }
-        let added = self.run(
+        let added = self.execute_counting_rows(
             "INSERT OR IGNORE INTO event VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)",
             params![
-                signed(row.session),
-                signed(row.sequence),
+                to_signed(row.session),
+                to_signed(row.sequence),
                 row.event_id,
                 row.mode,
                 arrived,
@@ -268,10 +275,10 @@ impl Database {
 
     /// Deletes the events in a range that are not pending, and their tails. A trigger would slow down every ack.
     fn drop_events(&self, session: u64, sequences: &Range<u64>) -> Result<()> {
-        let range = params![signed(session), signed(sequences.start), signed(sequences.end)];
+        let range = params![to_signed(session), to_signed(sequences.start), to_signed(sequences.end)];
         let one = "DELETE FROM event WHERE session = ?1 AND sequence = ?2 AND tail_id IS NULL AND NOT EXISTS
                    (SELECT 1 FROM pending WHERE session = ?1 AND sequence = ?2)";
-        if sequences.start + 1 == sequences.end && self.run(one, &range[..2])? == 1 {
+        if sequences.start + 1 == sequences.end && self.execute_counting_rows(one, &range[..2])? == 1 {
             return Ok(());
         }
         self.execute(
@@ -287,34 +294,34 @@ impl Database {
         )
     }
 
-    fn track(&self, row: &PendingRow) -> Result<()> {
+    fn save_pending_delivery(&self, row: &PendingRow) -> Result<()> {
         let PendingRow { subscription, event_id, attempts, policy, .. } = row;
         self.execute(
             "INSERT OR REPLACE INTO pending
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, NULL, NULL, NULL, NULL,
                      NULL, NULL, NULL, NULL, NULL)",
             params![
-                signed(row.session),
-                signed(row.sequence),
+                to_signed(row.session),
+                to_signed(row.sequence),
                 subscription,
                 event_id,
-                signed(row.previous_sequence),
+                to_signed(row.previous_sequence),
                 attempts,
-                row.last_attempt_at_ms.map(signed),
-                row.expires_at_ms.map(signed),
+                row.last_attempt_at_ms.map(to_signed),
+                row.expires_at_ms.map(to_signed),
                 policy.map(|policy| policy.max_attempts),
-                policy.map(|policy| signed(policy.backoff_ms)),
+                policy.map(|policy| to_signed(policy.backoff_ms)),
                 policy.map(|policy| policy.backoff_multiplier),
-                policy.map(|policy| signed(policy.max_backoff_ms)),
-                policy.map(|policy| signed(policy.ack_timeout_ms)),
+                policy.map(|policy| to_signed(policy.max_backoff_ms)),
+                policy.map(|policy| to_signed(policy.ack_timeout_ms)),
             ],
         )
     }
 
     fn save_dead_letter(&mut self, row: &DeadLetterRow) -> Result<()> {
         let DeadLetterRow { id, session, tenant, subscription_id, event_id, payload, .. } = row;
-        let (incarnation, created) = (signed(row.incarnation), signed(row.created_at_ms));
-        let added = self.run(
+        let (incarnation, created) = (to_signed(row.incarnation), to_signed(row.created_at_ms));
+        let added = self.execute_counting_rows(
             "INSERT OR IGNORE INTO dead_letter VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
             params![id, session, tenant, incarnation, subscription_id, event_id, created, ValueRef::Text(payload)],
         )?;
@@ -354,7 +361,7 @@ impl Database {
             self.execute(tails, &[session, &SWEPT_EVENTS])?;
             let some = "DELETE FROM event WHERE session = ?1 AND ?1 NOT IN (SELECT incarnation FROM session) AND
                         sequence IN (SELECT sequence FROM event WHERE session = ?1 ORDER BY sequence LIMIT ?2)";
-            if self.run(some, &[session, &SWEPT_EVENTS])? == 0 {
+            if self.execute_counting_rows(some, &[session, &SWEPT_EVENTS])? == 0 {
                 self.ended.pop();
             }
             return Ok(true);
@@ -368,33 +375,34 @@ impl Database {
         Ok(more)
     }
 
-    pub(super) fn query(&self, query: &StoreQuery) -> Result<Found> {
+    pub(super) fn query(&self, query: &StoreQuery) -> Result<QueryResult> {
         match query {
-            StoreQuery::Released(question) => self.answer(question),
+            StoreQuery::Released(question) => self.run_delivery_query(question),
             StoreQuery::SessionLetters(page) => self.dead_letter_page(page),
-            StoreQuery::SessionLetterCount(page) => {
-                Ok(Found::Count(self.counts_by_tenant(page)?.iter().map(|(_, letters)| letters).sum()))
-            }
+            StoreQuery::SessionLetterCount(page) => Ok(QueryResult::Count(
+                self.dead_letter_counts_by_tenant(page)?.iter().map(|(_, letters)| letters).sum(),
+            )),
         }
     }
 
-    pub(super) fn answer(&self, question: &Question) -> Result<Found> {
+    pub(super) fn run_delivery_query(&self, question: &DeliveryQuery) -> Result<QueryResult> {
         match question {
-            Question::Events { session, sequences, bytes_max } => {
+            DeliveryQuery::Events { session, sequences, bytes_max } => {
                 let query = "SELECT * FROM whole_event
                              WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 ORDER BY sequence";
-                let values = params![signed(*session), signed(sequences.start), signed(sequences.end)];
-                let (rows, more) = self.page(query, values, EventRow::weight, usize::MAX, *bytes_max)?;
-                Ok(Found::Events { rows, more })
+                let values = params![to_signed(*session), to_signed(sequences.start), to_signed(sequences.end)];
+                let (rows, more) =
+                    self.query_page(query, values, EventRow::approximate_bytes, usize::MAX, *bytes_max)?;
+                Ok(QueryResult::Events { rows, more })
             }
-            Question::SequenceOf { session, event_id } => {
+            DeliveryQuery::SequenceOf { session, event_id } => {
                 let query = "SELECT sequence FROM event WHERE session = ?1 AND event_id = ?2 AND replayable
                              ORDER BY sequence LIMIT 1";
                 let mut statement = self.connection.prepare_cached(query)?;
-                let found = statement.query_row(params![signed(*session), event_id], |row| row.get::<_, i64>(0));
-                Ok(Found::Sequence(found.optional()?.map(unsigned)))
+                let found = statement.query_row(params![to_signed(*session), event_id], |row| row.get::<_, i64>(0));
+                Ok(QueryResult::Sequence(found.optional()?.map(to_unsigned)))
             }
-            Question::DeadLetters { tenant, after, limit, bytes_max } => {
+            DeliveryQuery::DeadLetters { tenant, after, limit, bytes_max } => {
                 let after = after.as_deref().unwrap_or_default();
                 let (query, values): (_, &[&dyn ToSql]) = match tenant {
                     None => ("SELECT * FROM dead_letter WHERE id > ?1 ORDER BY id", &[&after]),
@@ -402,24 +410,25 @@ impl Database {
                         ("SELECT * FROM dead_letter WHERE id > ?1 AND tenant = ?2 ORDER BY id", &[&after, tenant])
                     }
                 };
-                let (rows, more) = self.page(query, values, DeadLetterRow::weight, *limit, *bytes_max)?;
-                Ok(Found::DeadLetters { rows, more })
+                let (rows, more) =
+                    self.query_page(query, values, DeadLetterRow::approximate_bytes, *limit, *bytes_max)?;
+                Ok(QueryResult::DeadLetters { rows, more })
             }
-            Question::DeadLetterCount(tenant) => {
+            DeliveryQuery::DeadLetterCount(tenant) => {
                 let mut count = self.connection.prepare_cached("SELECT count(*) FROM dead_letter WHERE tenant = ?1")?;
-                Ok(Found::Count(unsigned(count.query_row([tenant], |row| row.get(0))?)))
+                Ok(QueryResult::Count(to_unsigned(count.query_row([tenant], |row| row.get(0))?)))
             }
-            Question::DeadLetter(id) => {
+            DeliveryQuery::DeadLetter(id) => {
                 let query = "SELECT * FROM dead_letter WHERE id = ?1";
-                let (rows, more) = self.page(query, &[id], DeadLetterRow::weight, 1, usize::MAX)?;
-                Ok(Found::DeadLetters { rows, more })
+                let (rows, more) = self.query_page(query, &[id], DeadLetterRow::approximate_bytes, 1, usize::MAX)?;
+                Ok(QueryResult::DeadLetters { rows, more })
             }
         }
     }
 
     /// Returns up to `limit` rows that fit in `bytes_max`, and whether there are more. The first row may exceed
     /// `bytes_max`.
-    fn page<T: FromRow>(
+    fn query_page<T: FromRow>(
         &self,
         query: &str,
         values: &[&dyn ToSql],
@@ -446,11 +455,11 @@ impl Database {
 }
 
 /// Reinterprets the bits, because SQLite has only signed integers.
-const fn signed(number: u64) -> i64 {
+const fn to_signed(number: u64) -> i64 {
     number.cast_signed()
 }
 
-const fn unsigned(number: i64) -> u64 {
+const fn to_unsigned(number: i64) -> u64 {
     number.cast_unsigned()
 }
 
@@ -458,7 +467,7 @@ impl RowReader for Row<'_> {
     type Error = rusqlite::Error;
 
     fn optional_number(&self, column: &str) -> Result<Option<u64>> {
-        self.get::<_, Option<i64>>(column).map(|number| number.map(unsigned))
+        self.get::<_, Option<i64>>(column).map(|number| number.map(to_unsigned))
     }
 
     fn optional_bytes(&self, column: &str) -> Result<Option<&[u8]>> {

@@ -25,7 +25,7 @@ pub(crate) enum DeliveryEdit {
 
 impl DeliveryEdit {
     /// Returns its approximate size in memory, which counts towards the queue limit.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn approximate_bytes(&self) -> usize {
         let texts = match self {
             Self::SaveRecentEvents(row) => row.records().len(),
             Self::AcknowledgeDeadLetter { event_id, .. } => event_id.len(),

@@ -33,13 +33,13 @@ pub(super) fn create_private(path: &Path) -> Result<(), StoreError> {
 }
 
 /// Creates a file that only this process's user can read. Fails if it exists.
-pub(super) fn create_own(path: &Path) -> io::Result<File> {
+pub(super) fn create_for_current_user(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
 }
 
 /// Creates a file like [`create_private`], but fails if it exists.
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
-    let file = create_own(path)?;
+    let file = create_for_current_user(path)?;
     let directory = fs::metadata(path.with_file_name("."))?;
     if file.metadata()?.uid() == 0 && directory.uid() != 0 {
         // Root may lack CAP_CHOWN in a container. The file is still usable by this process.
@@ -54,7 +54,7 @@ pub(super) fn create_new(path: &Path) -> io::Result<File> {
 }
 
 /// Fails unless `path` exists. Commands call this so that a mistyped `--data-dir` creates nothing.
-pub(super) fn require(path: &Path) -> Result<(), StoreError> {
+pub(super) fn require_exists(path: &Path) -> Result<(), StoreError> {
     fs::metadata(path).map(drop).map_err(|error| {
         let advice = match error.kind() {
             io::ErrorKind::PermissionDenied => "run the command as root or as the relay's user",
@@ -76,7 +76,7 @@ pub(super) fn is_locked(path: &Path) -> bool {
 }
 
 /// Returns the device and inode numbers of a file.
-fn identity(path: &Path) -> Option<(u64, u64)> {
+fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
@@ -85,7 +85,7 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
 pub(super) struct DataDirectory {
     lock: File,
     path: PathBuf,
-    /// Open files that must stay in place, each with its [`identity`].
+    /// Open files that must stay in place, each with its [`device_and_inode`].
     watched: Vec<(PathBuf, (u64, u64))>,
 }
 
@@ -129,7 +129,7 @@ impl DataDirectory {
         Self { lock, path: PathBuf::from(PLACEHOLDER), watched: Vec::new() }
     }
 
-    pub(super) fn database(&self) -> PathBuf {
+    pub(super) fn database_path(&self) -> PathBuf {
         self.path.join(DATABASE)
     }
 
@@ -139,12 +139,12 @@ impl DataDirectory {
         written.map_err(|error| StoreError::Directory(self.path.clone(), error))
     }
 
-    /// Makes [`Self::check`] cover an open SQLite database and its write-ahead log.
-    pub(super) fn watch(&mut self, database: &Path) {
+    /// Makes [`Self::check_files_in_place`] cover an open SQLite database and its write-ahead log.
+    pub(super) fn watch_database_files(&mut self, database: &Path) {
         let mut log = database.as_os_str().to_owned();
         log.push("-wal");
         for path in [database.to_owned(), log.into()] {
-            self.watched.extend(identity(&path).map(|identity| (path, identity)));
+            self.watched.extend(device_and_inode(&path).map(|identity| (path, identity)));
         }
     }
 
@@ -152,7 +152,7 @@ impl DataDirectory {
     ///
     /// # Errors
     /// A file was removed or replaced, so further writes would be lost when the process exits.
-    pub(super) fn check(&self) -> Result<(), StoreError> {
+    pub(super) fn check_files_in_place(&self) -> Result<(), StoreError> {
         let removed = |path: &Path, what: &str| {
             let why =
                 format!("{what} while the relay was running; stop the relay, restore a backup and start it again");
@@ -161,7 +161,7 @@ impl DataDirectory {
         if self.lock.metadata().map_err(|error| StoreError::Directory(self.path.clone(), error))?.nlink() == 0 {
             return removed(&self.path, "the lock file has been removed");
         }
-        match self.watched.iter().find(|(path, opened)| identity(path) != Some(*opened)) {
+        match self.watched.iter().find(|(path, opened)| device_and_inode(path) != Some(*opened)) {
             Some((path, _)) => removed(path, "the file has been removed or replaced"),
             None => Ok(()),
         }
@@ -182,7 +182,7 @@ impl DataDirectory {
         fs::metadata(self.path.join(name)).map_or(0, |file| file.len())
     }
 
-    pub(super) fn path_of(&self, name: &str) -> PathBuf {
+    pub(super) fn file_path(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
@@ -192,27 +192,27 @@ impl DataDirectory {
         if self.path == Path::new(PLACEHOLDER) {
             return Ok(());
         }
-        let path = self.path_of(name);
+        let path = self.file_path(name);
         try_sync_file(&path).flatten().map_err(|error| StoreError::Directory(path, error))
     }
 
     /// Creates the reserve. Fails unless [`SPARE_BYTES`] remain free after that.
-    pub(super) fn reserve(&self) -> io::Result<()> {
+    pub(super) fn reserve_space(&self) -> io::Result<()> {
         #[cfg(any(test, fuzzing))]
         if self.path == Path::new(PLACEHOLDER) {
             return Ok(());
         }
         let take = || {
-            self.release();
+            self.release_space();
             let mut file = create_new(&self.path.join("reserve"))?;
             io::copy(&mut io::repeat(0).take(RESERVE_BYTES + SPARE_BYTES), &mut file)?;
             file.set_len(RESERVE_BYTES)
         };
-        take().inspect_err(|_| self.release())
+        take().inspect_err(|_| self.release_space())
     }
 
     /// Deletes the reserve, which frees its space for the next writes.
-    pub(super) fn release(&self) {
+    pub(super) fn release_space(&self) {
         let _none = fs::remove_file(self.path.join("reserve"));
     }
 }

@@ -8,9 +8,9 @@ use crossbeam_channel::Sender;
 use crate::engine::service::CoreId;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::query::StoreQuery;
-use crate::store::rows::{Edit, Question};
+use crate::store::rows::{DeliveryQuery, Edit};
 
-/// The limit on the bytes of queued edits. Above it, [`StoreHandle::admits`] returns false.
+/// The limit on the bytes of queued edits. Above it, [`StoreHandle::can_accept_events`] returns false.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// A message from a core to the store thread.
@@ -56,19 +56,19 @@ impl StoreHandle {
         Arc::clone(&self.health)
     }
 
-    /// Queues edits for one transaction. The result is [`Committed`](super::StoreAnswer::Committed) or
-    /// [`Failed`](super::StoreAnswer::Failed), with the core's newest ticket in that transaction. A core's tickets must
+    /// Queues edits for one transaction. The result is [`Committed`](super::StoreResponse::Committed) or
+    /// [`Failed`](super::StoreResponse::Failed), with the core's newest ticket in that transaction. A core's tickets must
     /// increase.
     ///
     /// The `kept` edits are applied after the `posted` ones. If the commit fails, the posted edits are dropped, and the
     /// kept edits, except for [`Edit::Attempt`], are retried until they succeed. A kept edit must therefore be safe to
     /// apply after later posted edits.
     pub fn commit(&self, core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) {
-        self.commit_with(core, ticket, posted, kept, Vec::new());
+        self.commit_with_delivery_edits(core, ticket, posted, kept, Vec::new());
     }
 
     /// Queues edits like [`Self::commit`], with `delivery_edits` in the same transaction.
-    pub(crate) fn commit_with(
+    pub(crate) fn commit_with_delivery_edits(
         &self,
         core: CoreId,
         ticket: u64,
@@ -76,18 +76,22 @@ impl StoreHandle {
         kept: Vec<Edit>,
         delivery_edits: Vec<DeliveryEdit>,
     ) {
-        let bytes =
-            posted.iter().chain(&kept).map(Edit::weight).chain(delivery_edits.iter().map(DeliveryEdit::weight)).sum();
+        let bytes = posted
+            .iter()
+            .chain(&kept)
+            .map(Edit::approximate_bytes)
+            .chain(delivery_edits.iter().map(DeliveryEdit::approximate_bytes))
+            .sum();
         self.health.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.send(StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes });
     }
 
-    /// Queues a query, which sees the core's earlier commits. The result is [`Answered`](super::StoreAnswer::Answered).
-    pub fn ask(&self, core: CoreId, token: u64, question: Question) {
+    /// Queues a query, which sees the core's earlier commits. The result is [`Answered`](super::StoreResponse::Answered).
+    pub fn send_query(&self, core: CoreId, token: u64, question: DeliveryQuery) {
         self.query(core, token, StoreQuery::Released(question));
     }
 
-    /// Queues a query like [`Self::ask`], including the crate-private kinds.
+    /// Queues a query like [`Self::send_query`], including the crate-private kinds.
     pub(crate) fn query(&self, core: CoreId, token: u64, query: StoreQuery) {
         self.send(StoreRequest::Query { core, token, query });
     }
@@ -99,7 +103,7 @@ impl StoreHandle {
 
     /// Returns whether new tracked events may be accepted: writes work, and the queue is within [`QUEUE_BYTES_MAX`].
     #[must_use]
-    pub fn admits(&self) -> bool {
+    pub fn can_accept_events(&self) -> bool {
         !self.health.failing.load(Ordering::Relaxed)
             && self.health.queued_bytes.load(Ordering::Relaxed) <= QUEUE_BYTES_MAX
     }

@@ -1,9 +1,9 @@
 //! Durable storage. One thread writes the session transport's data to a SQLite file, `delivery.db`, or to a store in
 //! PostgreSQL that several relays share (`leased/`).
 //!
-//! Cores send writes ([`Edit`]) and queries ([`Question`]) to the store thread through a [`StoreHandle`], without
+//! Cores send writes ([`Edit`]) and queries ([`DeliveryQuery`]) to the store thread through a [`StoreHandle`], without
 //! blocking. The store thread commits all queued writes in one transaction, then reports the result to each core in a
-//! [`StoreAnswer`]. Unless writes are failing, a query sees every write that the same core sent before it.
+//! [`StoreResponse`]. Unless writes are failing, a query sees every write that the same core sent before it.
 //!
 //! The device relay has separate threads: [`accounts`] for its database and [`push`] for push notifications.
 
@@ -15,7 +15,6 @@ mod decode;
 mod delivery_edit;
 mod directory;
 mod error;
-mod file;
 mod handle;
 pub(crate) mod history;
 pub(crate) mod leased;
@@ -23,9 +22,10 @@ mod postgres;
 pub mod push;
 mod query;
 mod recent_events;
-mod recovered;
+mod recovered_state;
 mod rows;
 mod schema;
+mod sqlite_backend;
 mod worker;
 
 use std::path::Path;
@@ -35,8 +35,8 @@ use std::thread::JoinHandle;
 use crossbeam_channel::{Receiver, unbounded};
 
 use self::directory::DataDirectory;
-use self::file::FileBackend;
 use self::handle::StoreRequest;
+use self::sqlite_backend::SqliteBackend;
 use self::worker::StoreWorker;
 use crate::engine::service::CoreId;
 use crate::engine::spawn;
@@ -45,13 +45,13 @@ use crate::ops::metrics::CoreMetrics;
 pub(crate) use delivery_edit::{DeliveryEdit, LeaseRow, ReleaseRow};
 pub use error::StoreError;
 pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
-pub(crate) use query::{SessionLetters, StoreQuery};
+pub(crate) use query::{SessionDeadLetterQuery, StoreQuery};
 pub(crate) use recent_events::RecentEventsRow;
-pub(crate) use recovered::RecoveredState;
+pub(crate) use recovered_state::RecoveredState;
 pub(crate) use rows::ENDED_KEPT_MS;
 pub use rows::{
-    DeadLetterRow, Edit, EndedSessionRow, EventRow, Found, PendingRow, PolicyRow, Question, RejectionRow, SessionRow,
-    SessionStateRow, StoreAnswer, SubscriptionRow,
+    DeadLetterRow, DeliveryQuery, Edit, EndedSessionRow, EventRow, PendingRow, PolicyRow, QueryResult, RejectionRow,
+    SessionRow, SessionStateRow, StoreResponse, SubscriptionRow,
 };
 
 /// The maximum number of dead letters. Above it, the session that has the most loses its oldest.
@@ -63,14 +63,14 @@ const LOCK: &str = "lock";
 /// A locked and checked SQLite store whose thread has not started.
 #[derive(Debug)]
 pub struct OpenStore {
-    backend: FileBackend,
+    backend: SqliteBackend,
     queue: Receiver<StoreRequest>,
     handle: StoreHandle,
 }
 
 /// The sessions and subscriptions of a store at startup. [`OpenStore::each_pending`] reads the pending deliveries.
 #[derive(Debug)]
-pub struct Recovered {
+pub struct RecoveredSessions {
     /// The sessions, ordered by incarnation as a signed number.
     pub sessions: Vec<SessionRow>,
     /// The subscriptions, ordered by session and number.
@@ -83,7 +83,7 @@ impl OpenStore {
     ///
     /// # Errors
     /// The directory is locked or unusable, or the database is damaged, too new or inaccessible.
-    pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, Recovered), StoreError> {
+    pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, RecoveredSessions), StoreError> {
         let store = Self::open_locked(DataDirectory::create_and_lock(directory, LOCK)?)?;
         let recovered = store.backend.recover(sequence_block)?;
         Ok((store, recovered))
@@ -94,7 +94,7 @@ impl OpenStore {
     /// # Errors
     /// As for [`Self::open`], or there is no store. In that case nothing is created.
     pub fn existing(directory: &Path) -> Result<Self, StoreError> {
-        let database = directory::require(&directory.join(directory::DATABASE));
+        let database = directory::require_exists(&directory.join(directory::DATABASE));
         if database.is_ok() {
             // A database that was copied by hand has no lock file.
             directory::create_private(&directory.join(LOCK))?;
@@ -106,10 +106,10 @@ impl OpenStore {
     }
 
     fn open_locked(directory: DataDirectory) -> Result<Self, StoreError> {
-        FileBackend::open(directory, DEAD_LETTERS_MAX).map(Self::new)
+        SqliteBackend::open(directory, DEAD_LETTERS_MAX).map(Self::new)
     }
 
-    fn new(backend: FileBackend) -> Self {
+    fn new(backend: SqliteBackend) -> Self {
         let (sender, queue) = unbounded();
         Self { backend, queue, handle: StoreHandle::new(sender) }
     }
@@ -125,16 +125,16 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be read.
     pub fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
-        self.backend.each_pending(take)
+        self.backend.for_each_pending(take)
     }
 
     /// Loads session states, leases, nacks, the age of replayable history, and about `recent_max` recent events.
-    pub(crate) fn state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
-        self.backend.state(recent_max)
+    pub(crate) fn load_state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
+        self.backend.load_state(recent_max)
     }
 
     /// Runs a query without the store's thread.
-    pub(crate) fn query(&self, query: &StoreQuery) -> Result<Found, StoreError> {
+    pub(crate) fn query(&self, query: &StoreQuery) -> Result<QueryResult, StoreError> {
         self.backend.database().query(query).map_err(|error| self.backend.file_error(error))
     }
 
@@ -142,8 +142,8 @@ impl OpenStore {
     ///
     /// # Errors
     /// The database cannot be read.
-    pub fn answer(&self, question: &Question) -> Result<Found, StoreError> {
-        self.backend.database().answer(question).map_err(|error| self.backend.file_error(error))
+    pub fn run_query(&self, question: &DeliveryQuery) -> Result<QueryResult, StoreError> {
+        self.backend.database().run_delivery_query(question).map_err(|error| self.backend.file_error(error))
     }
 
     /// Commits one change on the calling thread.
@@ -151,7 +151,7 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be written, and is unchanged.
     pub fn edit(&mut self, edit: &Edit) -> Result<(), StoreError> {
-        self.backend.edit(edit)
+        self.backend.commit_edit(edit)
     }
 
     /// Writes `address` to the lock file and starts the store thread, which calls `answer` with each result. Once all
@@ -163,7 +163,7 @@ impl OpenStore {
         self,
         address: &str,
         metrics: Arc<CoreMetrics>,
-        answer: impl FnMut(CoreId, StoreAnswer) + Send + 'static,
+        answer: impl FnMut(CoreId, StoreResponse) + Send + 'static,
     ) -> Result<JoinHandle<()>, StoreError> {
         let Self { backend, queue, handle } = self;
         backend.directory().write_address(address)?;
@@ -177,7 +177,9 @@ impl OpenStore {
 #[cfg(test)]
 pub(crate) use worker::stepped::SteppedStore;
 
+pub use compat::root::*;
 #[cfg(fuzzing)]
 pub use history::fuzzing::fuzz_stored_history;
+mod compat;
 #[cfg(test)]
 mod tests;

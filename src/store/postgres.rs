@@ -25,7 +25,7 @@ use uuid::Uuid;
 use self::connection::PostgresConnection;
 use self::tls::PostgresTls;
 use super::error::{SqlError, SqlResult};
-use crate::ops::renewable::RenewableFile;
+use crate::ops::renewable_file::RenewableFile;
 
 /// Default pause after connecting has failed.
 const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
@@ -88,12 +88,12 @@ impl PostgresEngine {
     }
 
     /// Sets the pause after connecting has failed.
-    pub(super) fn retrying_after(self, retry_time: Duration) -> Self {
+    pub(super) fn with_retry_delay(self, retry_time: Duration) -> Self {
         Self { retry_time, ..self }
     }
 
     /// Blocks for the pause after a failure.
-    pub(super) fn pause(&self) {
+    pub(super) fn wait_before_reconnect(&self) {
         self.runtime.block_on(async { sleep(self.retry_time).await });
     }
 
@@ -108,7 +108,7 @@ impl PostgresEngine {
     }
 
     /// Adopts the user and password that the URL's file holds now. An unreadable or incomplete file changes nothing.
-    fn renew_login(&mut self) {
+    fn reload_credentials(&mut self) {
         let renewed = self.login_file.as_ref().and_then(RenewableFile::read_again).filter(|url| url.contains('@'));
         let Some(renewed) = renewed.and_then(|url| url::parse(&url).ok()?.hosts.pop()) else { return };
         for host in &mut self.hosts {
@@ -132,7 +132,7 @@ impl PostgresEngine {
         {
             return Err(error.clone());
         }
-        self.renew_login();
+        self.reload_credentials();
         let time = if self.hosts.len() > 1 { self.time.min(HOST_TIME) } else { self.time };
         let mut errors = Vec::new();
         for _ in 0..self.hosts.len() {
@@ -142,7 +142,7 @@ impl PostgresEngine {
             }
             self.hosts.rotate_left(1);
         }
-        Err(self.failure.insert((Instant::now(), combined(errors))).1.clone())
+        Err(self.failure.insert((Instant::now(), combine_errors(errors))).1.clone())
     }
 
     fn disconnect(&mut self) {
@@ -179,7 +179,10 @@ impl PostgresEngine {
     }
 
     /// Runs `work`, which must be safe to repeat. Reconnects if the connection is missing or turns out to be unusable.
-    fn start<T>(&mut self, work: impl AsyncFn(&mut PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
+    fn run_with_reconnect<T>(
+        &mut self,
+        work: impl AsyncFn(&mut PostgresConnection) -> Result<T, Error>,
+    ) -> SqlResult<T> {
         if self.connection.is_some() {
             self.until = Instant::now() + self.time;
             let done = self.run_connected(&work);
@@ -196,13 +199,13 @@ impl PostgresEngine {
     pub(super) fn query(&mut self, statement: &str, parameters: &[SqlParameter<'_>]) -> SqlResult<Vec<Row>> {
         let prepare = self.prepared_statements;
         let run = async |connection: &mut PostgresConnection| connection.run(statement, parameters, prepare).await;
-        if self.is_in_transaction { self.run_connected(run) } else { self.start(run) }
+        if self.is_in_transaction { self.run_connected(run) } else { self.run_with_reconnect(run) }
     }
 
     /// Runs statements that have no parameters. Outside a transaction, they may run twice.
     pub(super) fn execute(&mut self, statements: &str) -> SqlResult<()> {
         let run = async |connection: &mut PostgresConnection| connection.run_all(statements).await;
-        if self.is_in_transaction { self.run_connected(run) } else { self.start(run) }
+        if self.is_in_transaction { self.run_connected(run) } else { self.run_with_reconnect(run) }
     }
 
     /// Begins a transaction, and runs the statements in `setup` in the same round trip. Returns the first column of the
@@ -219,9 +222,9 @@ impl PostgresEngine {
                  SET LOCAL idle_in_transaction_session_timeout = {ms}; SET LOCAL lock_timeout = 0;
                  SET LOCAL client_min_messages = warning; {setup}"
             );
-            connection.last_value(&statements).await
+            connection.query_last_value(&statements).await
         };
-        let value = self.start(begin).inspect_err(|_| self.disconnect())?;
+        let value = self.run_with_reconnect(begin).inspect_err(|_| self.disconnect())?;
         self.is_in_transaction = true;
         Ok(value)
     }
@@ -233,7 +236,7 @@ impl PostgresEngine {
         let result = self.run_connected(async |connection| connection.run_and_commit(statements, prepare).await);
         self.is_in_transaction = false;
         // Some errors of COMMIT itself, such as a PANIC, can follow the write of the commit record.
-        let result = result.and_then(|commit| commit.map_err(|error| SqlError::Unreachable(describe(&error))));
+        let result = result.and_then(|commit| commit.map_err(|error| SqlError::Unreachable(describe_error(&error))));
         result.inspect_err(|_| self.roll_back_transaction())
     }
 
@@ -246,14 +249,14 @@ impl PostgresEngine {
 }
 
 fn sql_error(error: &Error) -> SqlError {
-    let text = describe(error);
+    let text = describe_error(error);
     let is_unreachable = error.code().is_none_or(|code| UNREACHABLE.iter().any(|start| code.code().starts_with(start)));
     let is_refused = POOLER_REFUSALS.iter().any(|refusal| text.contains(refusal));
     if is_unreachable && !is_refused { SqlError::Unreachable(text) } else { SqlError::Failed(text) }
 }
 
 /// Merges the errors of several connection attempts. The result is temporary if any of them is.
-fn combined(mut errors: Vec<SqlError>) -> SqlError {
+fn combine_errors(mut errors: Vec<SqlError>) -> SqlError {
     errors.dedup();
     let text = errors.iter().map(SqlError::to_string).collect::<Vec<_>>().join("; ");
     let is_temporary = errors.iter().any(|error| matches!(error, SqlError::Unreachable(_)));
@@ -261,7 +264,7 @@ fn combined(mut errors: Vec<SqlError>) -> SqlError {
 }
 
 /// Formats an error as one line. Omits a server error's details, which may contain values from a row.
-fn describe(error: &Error) -> String {
+fn describe_error(error: &Error) -> String {
     match (error.as_db_error(), error.source()) {
         (Some(error), _) => error.message().to_owned(),
         (None, Some(source)) => format!("{error}: {source}"),

@@ -1,20 +1,20 @@
 //! The queries that the store answers.
 
-use super::rows::Question;
+use super::rows::DeliveryQuery;
 
-/// Any query. [`Question`] is released and cannot gain variants, so a new query goes here.
+/// Any query. [`DeliveryQuery`] is released and cannot gain variants, so a new query goes here.
 #[derive(Debug)]
 pub(crate) enum StoreQuery {
-    Released(Question),
-    /// Answered with `Found::DeadLetters`.
-    SessionLetters(SessionLetters),
-    /// Answered with `Found::Count`: how many dead letters all the pages have.
-    SessionLetterCount(SessionLetters),
+    Released(DeliveryQuery),
+    /// Answered with `QueryResult::DeadLetters`.
+    SessionLetters(SessionDeadLetterQuery),
+    /// Answered with `QueryResult::Count`: how many dead letters all the pages have.
+    SessionLetterCount(SessionDeadLetterQuery),
 }
 
 /// A page of one session's dead letters.
 #[derive(Debug, Clone)]
-pub(crate) struct SessionLetters {
+pub(crate) struct SessionDeadLetterQuery {
     /// The session's name.
     pub(crate) session: String,
     /// `None` selects the sessions of that name in every tenant.

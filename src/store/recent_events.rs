@@ -19,7 +19,7 @@ impl RecentEventsRow {
     }
 
     /// Creates a row that was read from the database, which does not store the window.
-    pub(super) const fn stored(accepted_at_ms: u64, records: Vec<u8>) -> Self {
+    pub(super) const fn from_stored(accepted_at_ms: u64, records: Vec<u8>) -> Self {
         Self { accepted_at_ms, window_ms: 0, records }
     }
 
@@ -51,6 +51,6 @@ impl RecentEventsRow {
 
 impl FromRow for RecentEventsRow {
     fn from_row<R: RowReader>(row: &R) -> Result<Self, R::Error> {
-        Ok(Self::stored(row.number("accepted_at_ms")?, row.bytes("fingerprints")?.to_vec()))
+        Ok(Self::from_stored(row.number("accepted_at_ms")?, row.bytes("fingerprints")?.to_vec()))
     }
 }

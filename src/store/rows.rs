@@ -257,13 +257,13 @@ pub enum Edit {
 
 impl Edit {
     /// Returns its approximate size in memory, which counts towards the queue limit.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn approximate_bytes(&self) -> usize {
         let texts = match self {
             Self::SaveSession(row) => row.name.len() + row.tenant.as_ref().map_or(0, String::len),
             Self::SaveSubscription(row) => row.id.len() + row.source.len() + row.filter.len(),
-            Self::SaveEvent(row) => row.weight(),
+            Self::SaveEvent(row) => row.approximate_bytes(),
             Self::Track(row) => row.event_id.len(),
-            Self::SaveDeadLetter(row) => row.weight(),
+            Self::SaveDeadLetter(row) => row.approximate_bytes(),
             Self::DropDeadLetter(id) => id.len(),
             Self::SaveEndedSession(row) => row.name.len(),
             Self::Reject(row) => row.error.len(),
@@ -282,14 +282,14 @@ impl Edit {
 
 impl EventRow {
     /// Returns the size that counts towards queue and page limits.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn approximate_bytes(&self) -> usize {
         self.event_id.len() + self.posted.len()
     }
 }
 
 impl DeadLetterRow {
     /// Returns the size that counts towards queue and page limits.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn approximate_bytes(&self) -> usize {
         let names = self.id.len() + self.session.len() + self.tenant.as_ref().map_or(0, String::len);
         names + self.subscription_id.len() + self.event_id.len() + self.payload.len()
     }
@@ -297,7 +297,7 @@ impl DeadLetterRow {
 
 /// A query to the store. It sees all earlier commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Question {
+pub enum DeliveryQuery {
     /// A page of a session's events, ordered by sequence.
     Events {
         /// The session's incarnation.
@@ -333,19 +333,19 @@ pub enum Question {
 
 /// The result of a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
-    /// The result of [`Question::Events`].
+pub enum QueryResult {
+    /// The result of [`DeliveryQuery::Events`].
     Events {
         /// The page.
         rows: Vec<EventRow>,
         /// Whether there are more.
         more: bool,
     },
-    /// The result of [`Question::SequenceOf`].
+    /// The result of [`DeliveryQuery::SequenceOf`].
     Sequence(Option<u64>),
-    /// The result of [`Question::DeadLetterCount`].
+    /// The result of [`DeliveryQuery::DeadLetterCount`].
     Count(u64),
-    /// The result of [`Question::DeadLetters`] or [`Question::DeadLetter`].
+    /// The result of [`DeliveryQuery::DeadLetters`] or [`DeliveryQuery::DeadLetter`].
     DeadLetters {
         /// The page.
         rows: Vec<DeadLetterRow>,
@@ -356,7 +356,7 @@ pub enum Found {
 
 /// The store thread's response to a core.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StoreAnswer {
+pub enum StoreResponse {
     /// The core's posted edits since the previous commit result, up to `ticket`, are durable.
     Committed {
         /// The core's newest ticket in the transaction.
@@ -372,6 +372,6 @@ pub enum StoreAnswer {
         /// The token that was sent with the query.
         token: u64,
         /// The result, or `None` if the database could not be read.
-        found: Option<Found>,
+        found: Option<QueryResult>,
     },
 }

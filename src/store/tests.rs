@@ -17,13 +17,13 @@ use super::postgres::PostgresEngine;
 use super::*;
 
 mod backends;
-mod full;
+mod full_disk;
 mod speed;
 
 /// The path of a temporary directory, which is deleted on drop.
-pub(super) struct Scratch(PathBuf);
+pub(super) struct ScratchDirectory(PathBuf);
 
-impl Scratch {
+impl ScratchDirectory {
     pub(super) fn new() -> Self {
         Self(std::env::temp_dir().join(format!("aep-store-{}", uuid::Uuid::new_v4())))
     }
@@ -32,30 +32,30 @@ impl Scratch {
         &self.0
     }
 
-    fn database(&self) -> PathBuf {
+    fn database_path(&self) -> PathBuf {
         self.0.join("delivery.db")
     }
 
-    fn open(&self) -> (OpenStore, Recovered) {
+    fn open(&self) -> (OpenStore, RecoveredSessions) {
         OpenStore::open(&self.0, 100).unwrap()
     }
 
     /// Counts a table's rows through a separate connection.
-    fn count(&self, table: &str) -> i64 {
-        let connection = Connection::open(self.database()).unwrap();
+    fn count_rows(&self, table: &str) -> i64 {
+        let connection = Connection::open(self.database_path()).unwrap();
         connection.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDirectory {
     fn drop(&mut self) {
         let _gone = fs::remove_dir_all(&self.0);
     }
 }
 
 /// Runs `body` in a child process whose temporary directory is a private file system of 40 MiB.
-pub(super) fn on_a_small_disk(body: fn()) {
-    let mount_point = Scratch::new();
+pub(super) fn run_on_small_disk(body: fn()) {
+    let mount_point = ScratchDirectory::new();
     std::fs::create_dir_all(mount_point.path()).unwrap();
     let script = r#"mount -t tmpfs -o size=40m tmpfs "$0" && TMPDIR=$0 exec "$@""#;
     crate::subprocess::run(&["unshare", "--mount", "sh", "-c", script, mount_point.path().to_str().unwrap()], body);
@@ -95,7 +95,7 @@ impl Drop for ScratchSchema {
 /// A running store thread and its responses.
 struct RunningStore {
     handle: StoreHandle,
-    answers: Receiver<(CoreId, StoreAnswer)>,
+    answers: Receiver<(CoreId, StoreResponse)>,
     thread: JoinHandle<()>,
 }
 
@@ -110,7 +110,7 @@ impl RunningStore {
         Self { handle, answers, thread }
     }
 
-    fn on(backend: impl StoreBackend + Send + 'static) -> Self {
+    fn with_backend(backend: impl StoreBackend + Send + 'static) -> Self {
         let ((requests, queue), (sender, answers)) = (unbounded(), unbounded());
         let handle = StoreHandle::new(requests);
         let answer = move |core, answer| sender.send((core, answer)).unwrap();
@@ -119,30 +119,30 @@ impl RunningStore {
     }
 
     /// Commits and waits for the answer.
-    fn commit(&self, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) -> StoreAnswer {
+    fn commit(&self, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) -> StoreResponse {
         self.handle.commit(CORE, ticket, posted, kept);
         self.answers.recv().unwrap().1
     }
 
-    fn find(&self, question: Question) -> Found {
-        self.handle.ask(CORE, 9, question);
+    fn query(&self, question: DeliveryQuery) -> QueryResult {
+        self.handle.send_query(CORE, 9, question);
         match self.answers.recv().unwrap().1 {
-            StoreAnswer::Answered { token: 9, found: Some(found) } => found,
+            StoreResponse::Answered { token: 9, found: Some(found) } => found,
             other => panic!("{other:?}"),
         }
     }
 
-    fn end(self) {
+    fn stop(self) {
         drop(self.handle);
         self.thread.join().unwrap();
     }
 }
 
-fn committed(ticket: u64) -> StoreAnswer {
-    StoreAnswer::Committed { ticket }
+fn committed_response(ticket: u64) -> StoreResponse {
+    StoreResponse::Committed { ticket }
 }
 
-pub(super) fn session(incarnation: u64) -> SessionRow {
+pub(super) fn session_row(incarnation: u64) -> SessionRow {
     SessionRow {
         incarnation,
         name: format!("s-{incarnation}"),
@@ -154,7 +154,7 @@ pub(super) fn session(incarnation: u64) -> SessionRow {
     }
 }
 
-pub(super) fn subscription(session: u64, number: u32) -> SubscriptionRow {
+pub(super) fn subscription_row(session: u64, number: u32) -> SubscriptionRow {
     SubscriptionRow {
         session,
         number,
@@ -167,7 +167,7 @@ pub(super) fn subscription(session: u64, number: u32) -> SubscriptionRow {
     }
 }
 
-pub(super) fn event(session: u64, sequence: u64, posted: &[u8]) -> EventRow {
+pub(super) fn event_row(session: u64, sequence: u64, posted: &[u8]) -> EventRow {
     EventRow {
         session,
         sequence,
@@ -180,7 +180,7 @@ pub(super) fn event(session: u64, sequence: u64, posted: &[u8]) -> EventRow {
     }
 }
 
-pub(super) fn pending(session: u64, sequence: u64) -> PendingRow {
+pub(super) fn pending_row(session: u64, sequence: u64) -> PendingRow {
     PendingRow {
         session,
         sequence,
@@ -194,7 +194,7 @@ pub(super) fn pending(session: u64, sequence: u64) -> PendingRow {
     }
 }
 
-pub(super) fn dead_letter(id: &str, tenant: Option<&str>, payload: &[u8]) -> DeadLetterRow {
+pub(super) fn dead_letter_row(id: &str, tenant: Option<&str>, payload: &[u8]) -> DeadLetterRow {
     DeadLetterRow {
         id: id.to_owned(),
         session: "s".to_owned(),
@@ -207,18 +207,18 @@ pub(super) fn dead_letter(id: &str, tenant: Option<&str>, payload: &[u8]) -> Dea
     }
 }
 
-pub(super) fn settle(session: u64, sequence: u64) -> Edit {
+pub(super) fn settle_delivery_edit(session: u64, sequence: u64) -> Edit {
     Edit::Settle { session, sequence, subscription: 1 }
 }
 
 /// Returns a query for the dead letters of all tenants.
-fn dead_letters(after: Option<&str>, limit: usize, bytes_max: usize) -> Question {
-    Question::DeadLetters { tenant: None, after: after.map(str::to_owned), limit, bytes_max }
+fn dead_letters_query(after: Option<&str>, limit: usize, bytes_max: usize) -> DeliveryQuery {
+    DeliveryQuery::DeadLetters { tenant: None, after: after.map(str::to_owned), limit, bytes_max }
 }
 
-fn ids(found: Found) -> (Vec<String>, bool) {
+fn dead_letter_ids(found: QueryResult) -> (Vec<String>, bool) {
     match found {
-        Found::DeadLetters { rows, more } => (rows.into_iter().map(|row| row.id).collect(), more),
+        QueryResult::DeadLetters { rows, more } => (rows.into_iter().map(|row| row.id).collect(), more),
         other => panic!("{other:?}"),
     }
 }
@@ -231,23 +231,23 @@ fn all_pending(store: &OpenStore) -> Vec<PendingRow> {
 
 #[test]
 fn a_confirmed_commit_survives_a_crash() {
-    let (scratch, other) = (Scratch::new(), Scratch::new());
+    let (scratch, other) = (ScratchDirectory::new(), ScratchDirectory::new());
     fs::create_dir(other.path()).unwrap();
     let running = RunningStore::start(scratch.open().0);
     assert_eq!(
-        running.commit(1, vec![Edit::SaveSession(session(7)), Edit::Track(pending(7, 1))], Vec::new()),
-        committed(1)
+        running.commit(1, vec![Edit::SaveSession(session_row(7)), Edit::Track(pending_row(7, 1))], Vec::new()),
+        committed_response(1)
     );
     for file in ["delivery.db", "delivery.db-wal"] {
         fs::copy(scratch.path().join(file), other.path().join(file)).unwrap();
     }
-    assert_eq!(all_pending(&other.open().0), [pending(7, 1)]);
-    running.end();
+    assert_eq!(all_pending(&other.open().0), [pending_row(7, 1)]);
+    running.stop();
 }
 
 #[test]
 fn commits_queued_during_a_transaction_get_one_response_per_core() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     let (sender, answers) = unbounded();
     let (go_on, wait) = unbounded();
     let answer = move |core, answer| {
@@ -257,116 +257,125 @@ fn commits_queued_during_a_transaction_get_one_response_per_core() {
     let store = scratch.open().0;
     let handle = store.handle();
     let thread = store.start("", Arc::default(), answer).unwrap();
-    let commit = |core, ticket| handle.commit(core, ticket, vec![Edit::SaveSession(session(ticket))], Vec::new());
+    let commit = |core, ticket| handle.commit(core, ticket, vec![Edit::SaveSession(session_row(ticket))], Vec::new());
     commit(CoreId(0), 1);
-    assert_eq!(answers.recv().unwrap(), (CoreId(0), committed(1)));
+    assert_eq!(answers.recv().unwrap(), (CoreId(0), committed_response(1)));
     commit(CoreId(1), 2);
     commit(CoreId(0), 3);
     commit(CoreId(1), 4);
     (0..3).for_each(|_| go_on.send(()).unwrap());
     drop(handle);
     thread.join().unwrap();
-    assert_eq!(answers.iter().collect::<Vec<_>>(), [(CoreId(0), committed(3)), (CoreId(1), committed(4))]);
-    assert_eq!(scratch.count("session"), 4);
+    assert_eq!(
+        answers.iter().collect::<Vec<_>>(),
+        [(CoreId(0), committed_response(3)), (CoreId(1), committed_response(4))]
+    );
+    assert_eq!(scratch.count_rows("session"), 4);
 }
 
 #[test]
-fn a_full_database_refuses_events_retries_kept_edits_and_recovers_after_acks() {
-    let scratch = Scratch::new();
+fn full_database_rejects_events_retries_required_edits_and_recovers_after_acks() {
+    let scratch = ScratchDirectory::new();
     let directory = DataDirectory::create_and_lock(scratch.path(), LOCK).unwrap();
-    let connection = schema::open(&directory.database()).unwrap();
+    let connection = schema::open(&directory.database_path()).unwrap();
     connection.query_row("PRAGMA max_page_count = 1000", [], |_| Ok(())).unwrap();
     let database = Database::new(connection, 10).unwrap();
-    let running = RunningStore::start(OpenStore::new(FileBackend::new(database, directory)));
+    let running = RunningStore::start(OpenStore::new(SqliteBackend::new(database, directory)));
     let posted = [b'x'; 100_000];
-    let save = |sequence| vec![Edit::SaveEvent(event(7, sequence, &posted)), Edit::Track(pending(7, sequence))];
-    assert_eq!(running.commit(0, vec![Edit::SaveSession(session(7))], Vec::new()), committed(0));
-    assert!(running.handle.admits());
+    let save = |sequence| vec![Edit::SaveEvent(event_row(7, sequence, &posted)), Edit::Track(pending_row(7, sequence))];
+    assert_eq!(running.commit(0, vec![Edit::SaveSession(session_row(7))], Vec::new()), committed_response(0));
+    assert!(running.handle.can_accept_events());
 
-    let stored = (1..).take_while(|n| running.commit(*n, save(*n), Vec::new()) == committed(*n)).count() as u64;
+    let stored =
+        (1..).take_while(|n| running.commit(*n, save(*n), Vec::new()) == committed_response(*n)).count() as u64;
     assert!((30..=40).contains(&stored), "{stored}");
-    assert!(!running.handle.admits());
+    assert!(!running.handle.can_accept_events());
     // When the commit fails, its kept edits are retried and its posted edits are dropped.
-    let letter = Edit::SaveDeadLetter(dead_letter("d", None, &[b'y'; 200_000]));
-    let with_it = vec![Edit::SaveSession(session(8))];
+    let letter = Edit::SaveDeadLetter(dead_letter_row("d", None, &[b'y'; 200_000]));
+    let with_it = vec![Edit::SaveSession(session_row(8))];
     let attempt = Edit::Attempt { session: 7, sequence: 1, subscription: 1, attempts: 9, at_ms: 5 };
-    running.commit(1000, with_it, vec![letter, attempt, settle(7, 2)]);
-    assert_eq!(running.commit(1001, save(1001), Vec::new()), StoreAnswer::Failed { ticket: 1001 });
+    running.commit(1000, with_it, vec![letter, attempt, settle_delivery_edit(7, 2)]);
+    assert_eq!(running.commit(1001, save(1001), Vec::new()), StoreResponse::Failed { ticket: 1001 });
     // Acks are still committed, and free space.
     for sequence in 3..=stored {
-        let ack = vec![settle(7, sequence), Edit::DropEvents { session: 7, sequences: sequence..sequence + 1 }];
-        assert_eq!(running.commit(2000 + sequence, ack, Vec::new()), committed(2000 + sequence));
+        let ack =
+            vec![settle_delivery_edit(7, sequence), Edit::DropEvents { session: 7, sequences: sequence..sequence + 1 }];
+        assert_eq!(running.commit(2000 + sequence, ack, Vec::new()), committed_response(2000 + sequence));
     }
-    while !running.handle.admits() {
+    while !running.handle.can_accept_events() {
         std::thread::yield_now();
     }
     assert_eq!(running.handle.dead_letters(), 1);
-    assert_eq!(running.commit(3000, save(3000), Vec::new()), committed(3000));
-    running.end();
+    assert_eq!(running.commit(3000, save(3000), Vec::new()), committed_response(3000));
+    running.stop();
     let (store, _) = scratch.open();
-    assert_eq!(all_pending(&store), [pending(7, 1), pending(7, 3000)]);
-    assert_eq!(scratch.count("event"), 3, "an event whose delivery the relay settled should stay until it is dropped");
+    assert_eq!(all_pending(&store), [pending_row(7, 1), pending_row(7, 3000)]);
+    assert_eq!(
+        scratch.count_rows("event"),
+        3,
+        "an event whose delivery the relay settled should stay until it is dropped"
+    );
 }
 
 #[test]
 fn a_failed_commit_drops_posted_edits_and_retries_kept_ones() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     let running = RunningStore::start(scratch.open().0);
-    let operator = Connection::open(scratch.database()).unwrap();
+    let operator = Connection::open(scratch.database_path()).unwrap();
     let refuse = "CREATE TRIGGER refuse BEFORE INSERT ON event BEGIN SELECT RAISE(ABORT, 'no'); END";
     operator.execute_batch(refuse).unwrap();
-    let posted = vec![Edit::SaveSession(session(7)), Edit::SaveEvent(event(7, 1, b"{}"))];
-    let letter = |id| Edit::SaveDeadLetter(dead_letter(id, None, b"{}"));
-    assert_eq!(running.commit(1, posted.clone(), vec![letter("a")]), StoreAnswer::Failed { ticket: 1 });
-    assert_eq!(scratch.count("session"), 0);
+    let posted = vec![Edit::SaveSession(session_row(7)), Edit::SaveEvent(event_row(7, 1, b"{}"))];
+    let letter = |id| Edit::SaveDeadLetter(dead_letter_row(id, None, b"{}"));
+    assert_eq!(running.commit(1, posted.clone(), vec![letter("a")]), StoreResponse::Failed { ticket: 1 });
+    assert_eq!(scratch.count_rows("session"), 0);
     operator.execute_batch("DROP TRIGGER refuse").unwrap();
-    while !running.handle.admits() {
+    while !running.handle.can_accept_events() {
         std::thread::yield_now();
     }
-    assert_eq!(ids(running.find(dead_letters(None, 9, 99))), (vec!["a".to_owned()], false));
-    assert_eq!(running.commit(2, posted, Vec::new()), committed(2));
-    assert_eq!((scratch.count("session"), scratch.count("event")), (1, 1));
-    running.end();
+    assert_eq!(dead_letter_ids(running.query(dead_letters_query(None, 9, 99))), (vec!["a".to_owned()], false));
+    assert_eq!(running.commit(2, posted, Vec::new()), committed_response(2));
+    assert_eq!((scratch.count_rows("session"), scratch.count_rows("event")), (1, 1));
+    running.stop();
 }
 
 #[test]
 fn cleanup_deletes_an_ended_session_and_shrinks_the_file() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     fs::create_dir(scratch.path()).unwrap();
-    let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 2).unwrap();
+    let mut database = Database::new(schema::open(&scratch.database_path()).unwrap(), 2).unwrap();
     let of = |session: u64, events: u64| {
         let rows = (1..=events).flat_map(move |n| {
             [
-                Edit::SaveEvent(event(session, n, &[b'x'; 8000][..if n == 1 { 2000 } else { 8000 }])),
-                Edit::Track(pending(session, n)),
+                Edit::SaveEvent(event_row(session, n, &[b'x'; 8000][..if n == 1 { 2000 } else { 8000 }])),
+                Edit::Track(pending_row(session, n)),
             ]
         });
-        [Edit::SaveSession(self::session(session)), Edit::SaveSubscription(subscription(session, 1))]
+        [Edit::SaveSession(self::session_row(session)), Edit::SaveSubscription(subscription_row(session, 1))]
             .into_iter()
             .chain(rows)
     };
     let edits: Vec<_> = of(1, 10).chain(of(u64::MAX, 2500)).chain(of(3, 10)).collect();
-    database.edit(edits.iter()).unwrap();
+    database.apply_edits(edits.iter()).unwrap();
     while database.clean_up().unwrap() {}
-    assert_eq!(scratch.count("event"), 2520);
-    database.edit([Edit::EndSession(u64::MAX)].iter()).unwrap();
+    assert_eq!(scratch.count_rows("event"), 2520);
+    database.apply_edits([Edit::EndSession(u64::MAX)].iter()).unwrap();
     let slices = iter::from_fn(|| database.clean_up().unwrap().then_some(())).count();
     assert!((3..50).contains(&slices), "{slices}");
     for (table, rows) in [("session", 2), ("subscription", 2), ("pending", 20), ("event", 20), ("event_tail", 2)] {
-        assert_eq!(scratch.count(table), rows, "{table}");
+        assert_eq!(scratch.count_rows(table), rows, "{table}");
     }
     drop(database);
-    let bytes = fs::metadata(scratch.database()).unwrap().len();
+    let bytes = fs::metadata(scratch.database_path()).unwrap().len();
     assert!(bytes < 18 << 20, "{bytes}");
 }
 
 #[test]
 fn edits_are_idempotent() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     fs::create_dir(scratch.path()).unwrap();
-    let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 10).unwrap();
-    let everything = |scratch: &Scratch| {
-        let connection = Connection::open(scratch.database()).unwrap();
+    let mut database = Database::new(schema::open(&scratch.database_path()).unwrap(), 10).unwrap();
+    let everything = |scratch: &ScratchDirectory| {
+        let connection = Connection::open(scratch.database_path()).unwrap();
         let all = |table| {
             let mut statement = connection.prepare(&format!("SELECT * FROM {table}")).unwrap();
             let columns = statement.column_count();
@@ -376,79 +385,79 @@ fn edits_are_idempotent() {
         ["session", "subscription", "event", "pending", "dead_letter"].map(all)
     };
     let edits = [
-        Edit::SaveSession(session(1)),
-        Edit::SaveSession(session(2)),
-        Edit::SaveSubscription(subscription(1, 1)),
-        Edit::SaveSubscription(subscription(1, 2)),
-        Edit::SaveEvent(event(1, 1, b"{}")),
-        Edit::SaveEvent(event(1, 2, b"{}")),
-        Edit::Track(pending(1, 1)),
-        Edit::Track(pending(1, 2)),
+        Edit::SaveSession(session_row(1)),
+        Edit::SaveSession(session_row(2)),
+        Edit::SaveSubscription(subscription_row(1, 1)),
+        Edit::SaveSubscription(subscription_row(1, 2)),
+        Edit::SaveEvent(event_row(1, 1, b"{}")),
+        Edit::SaveEvent(event_row(1, 2, b"{}")),
+        Edit::Track(pending_row(1, 1)),
+        Edit::Track(pending_row(1, 2)),
         Edit::Attempt { session: 1, sequence: 1, subscription: 1, attempts: 2, at_ms: 5 },
         Edit::Reach { session: 1, subscription: 1, sequence: 2 },
-        Edit::SaveDeadLetter(dead_letter("a", None, b"{}")),
-        Edit::SaveDeadLetter(dead_letter("b", Some("t"), b"{}")),
+        Edit::SaveDeadLetter(dead_letter_row("a", None, b"{}")),
+        Edit::SaveDeadLetter(dead_letter_row("b", Some("t"), b"{}")),
     ];
     let ends = [
-        settle(1, 2),
+        settle_delivery_edit(1, 2),
         Edit::DropEvents { session: 1, sequences: 0..3 },
         Edit::DropSubscription { session: 1, subscription: 2 },
         Edit::DropDeadLetter("a".to_owned()),
         Edit::EndSession(2),
     ];
     for (edits, rows) in [(&edits[..], [2, 2, 2, 2, 2]), (&ends[..], [1, 1, 1, 1, 1])] {
-        database.edit(edits.iter()).unwrap();
+        database.apply_edits(edits.iter()).unwrap();
         let once = everything(&scratch);
         assert_eq!(once.each_ref().map(Vec::len), rows);
-        database.edit(edits.iter()).unwrap();
+        database.apply_edits(edits.iter()).unwrap();
         assert_eq!(everything(&scratch), once);
-        assert_eq!(database.dead_letters().held, rows[4] as u64);
+        assert_eq!(database.dead_letter_count().held, rows[4] as u64);
     }
 }
 
 /// Returns the error from opening the store, and asserts that the file is unchanged.
-fn open_error(scratch: &Scratch) -> String {
-    let before = fs::read(scratch.database()).unwrap();
+fn open_error(scratch: &ScratchDirectory) -> String {
+    let before = fs::read(scratch.database_path()).unwrap();
     let error = OpenStore::open(scratch.path(), 100).unwrap_err();
-    assert!(fs::read(scratch.database()).unwrap() == before, "the file was changed");
+    assert!(fs::read(scratch.database_path()).unwrap() == before, "the file was changed");
     error.to_string().replace(scratch.path().to_str().unwrap(), "DIR")
 }
 
 #[test]
 fn a_damaged_file_is_refused_and_left_unchanged() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     let running = RunningStore::start(scratch.open().0);
-    let edits = (1..1000).map(|n| Edit::SaveEvent(event(7, n, b"{}"))).collect();
+    let edits = (1..1000).map(|n| Edit::SaveEvent(event_row(7, n, b"{}"))).collect();
     running.commit(1, edits, Vec::new());
-    running.end();
-    let sound = fs::read(scratch.database()).unwrap();
+    running.stop();
+    let sound = fs::read(scratch.database_path()).unwrap();
 
     let mut bytes = sound.clone();
     let middle = bytes.len() / 2;
     bytes[middle..middle + 4096].fill(0xa5);
-    fs::write(scratch.database(), &bytes).unwrap();
+    fs::write(scratch.database_path(), &bytes).unwrap();
     let message = open_error(&scratch);
     assert!(message.starts_with("DIR/delivery.db is damaged and was left as it is: "), "{message}");
     assert!(!message.contains('\n'), "{message}");
 
-    fs::write(scratch.database(), &sound[..sound.len() / 2]).unwrap();
+    fs::write(scratch.database_path(), &sound[..sound.len() / 2]).unwrap();
     assert!(open_error(&scratch).contains("is damaged"));
-    fs::write(scratch.database(), "no database, but long enough for a header".repeat(9)).unwrap();
+    fs::write(scratch.database_path(), "no database, but long enough for a header".repeat(9)).unwrap();
     assert!(open_error(&scratch).contains("is damaged"));
-    fs::write(scratch.database(), &sound).unwrap();
+    fs::write(scratch.database_path(), &sound).unwrap();
     scratch.open();
 }
 
 #[test]
 fn an_older_schema_is_migrated_and_a_newer_one_refused() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     fs::create_dir(scratch.path()).unwrap();
-    let connection = Connection::open(scratch.database()).unwrap();
+    let connection = Connection::open(scratch.database_path()).unwrap();
     connection.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (a); DROP TABLE t;").unwrap();
     drop(connection);
     scratch.open();
-    assert_eq!(scratch.count("session"), 0);
-    let connection = Connection::open(scratch.database()).unwrap();
+    assert_eq!(scratch.count_rows("session"), 0);
+    let connection = Connection::open(scratch.database_path()).unwrap();
     connection.pragma_update(None, "user_version", 99).unwrap();
     drop(connection);
     assert_eq!(
@@ -459,20 +468,20 @@ fn an_older_schema_is_migrated_and_a_newer_one_refused() {
 
 #[test]
 fn a_locked_directory_is_refused_with_the_address_of_its_holder() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     let (store, _) = scratch.open();
-    let refused = |scratch: &Scratch| OpenStore::open(scratch.path(), 100).unwrap_err().to_string();
+    let refused = |scratch: &ScratchDirectory| OpenStore::open(scratch.path(), 100).unwrap_err().to_string();
     assert!(refused(&scratch).contains("is in use by another process that is starting"));
     let running = RunningStore::start(store);
     assert!(refused(&scratch).contains("is in use by the process that serves on 127.0.0.1:8787"));
     assert_eq!(fs::read_to_string(scratch.path().join("lock")).unwrap(), "127.0.0.1:8787\n");
-    running.end();
+    running.stop();
     scratch.open();
 }
 
 #[test]
 fn opening_fails_if_the_directory_cannot_be_created() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     fs::write(scratch.path(), "a file").unwrap();
     let error = OpenStore::open(&scratch.path().join("data"), 100).unwrap_err();
     assert!(error.to_string().starts_with("cannot use "), "{error}");
@@ -482,19 +491,19 @@ fn opening_fails_if_the_directory_cannot_be_created() {
 #[test]
 fn the_reported_queue_limit_is_the_size_at_which_events_are_refused() {
     let limits = crate::limits::Limits { sessions: true, ..Default::default() };
-    let metrics = crate::ops::metrics::Metrics::new(1).within(&limits);
-    let reported = metrics.levels().find(|level| level.what == "store-bytes").unwrap();
+    let metrics = crate::ops::metrics::Metrics::new(1).with_limits(&limits);
+    let reported = metrics.limit_usage().find(|level| level.what == "store-bytes").unwrap();
     assert_eq!(reported.max, QUEUE_BYTES_MAX as u64);
 }
 
 #[test]
 fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     let directory = DataDirectory::create_and_lock(scratch.path(), LOCK).unwrap();
-    let backend = FileBackend::open(directory, 1).unwrap();
+    let backend = SqliteBackend::open(directory, 1).unwrap();
     let (requests, queue) = unbounded();
     let handle = StoreHandle::new(requests);
-    let letter = |ticket: u64| vec![Edit::SaveDeadLetter(dead_letter(&ticket.to_string(), None, b"{}"))];
+    let letter = |ticket: u64| vec![Edit::SaveDeadLetter(dead_letter_row(&ticket.to_string(), None, b"{}"))];
     handle.commit(CORE, 1, letter(1), letter(0));
     let health = handle.health();
     // Each answer sends the next commit, and the last one drops the handle, which ends the worker.

@@ -19,7 +19,7 @@ use crate::store::backend::{DeadLetterCount, StoreBackend};
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::handle::{StoreHealth, StoreRequest};
 use crate::store::query::StoreQuery;
-use crate::store::rows::{Edit, StoreAnswer};
+use crate::store::rows::{Edit, StoreResponse};
 
 #[cfg(test)]
 pub(crate) mod stepped;
@@ -61,7 +61,7 @@ struct CommitGroup {
     bytes: usize,
 }
 
-impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
+impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     pub(super) fn new(
         backend: B,
         queue: Receiver<StoreRequest>,
@@ -85,7 +85,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
         };
         worker.report_dead_letters();
         if let Err(error) = worker.backend.reserve_space() {
-            worker.fail(&error);
+            worker.on_write_error(&error);
         }
         worker
     }
@@ -123,17 +123,17 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
             None => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         match first {
-            Ok(request) => self.take(request),
+            Ok(request) => self.enqueue_request(request),
             Err(RecvTimeoutError::Timeout) => return true,
             Err(RecvTimeoutError::Disconnected) => return false,
         }
         while let Ok(request) = self.queue.try_recv() {
-            self.take(request);
+            self.enqueue_request(request);
         }
         true
     }
 
-    fn take(&mut self, request: StoreRequest) {
+    fn enqueue_request(&mut self, request: StoreRequest) {
         match request {
             StoreRequest::Query { core, token, query } => self.queries.push_back((core, token, query)),
             StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes } => {
@@ -153,7 +153,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
         }
         let earlier = if B::RETRIES_WITH_EACH_COMMIT { self.kept.len() } else { 0 };
         if self.retry_at.is_some() && !B::RETRIES_WITH_EACH_COMMIT {
-            self.keep(&mut kept);
+            self.save_for_retry(&mut kept);
         }
         let began = Instant::now();
         let result = self.backend.write(self.kept[..earlier].iter().chain(&posted).chain(&kept), &delivery_edits);
@@ -167,8 +167,8 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
             // The commit may have been applied, so the cores must not be told that it failed.
             Err(_) if self.backend.has_closed() => return,
             Err(error) => {
-                self.keep(&mut kept);
-                self.fail(&**error);
+                self.save_for_retry(&mut kept);
+                self.on_write_error(&**error);
             }
         }
         let waiting = self.health.queued_bytes.fetch_sub(bytes, Ordering::Relaxed).saturating_sub(bytes);
@@ -176,14 +176,14 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
         self.report_dead_letters();
         for (core, ticket) in tickets {
             let answer =
-                if result.is_ok() { StoreAnswer::Committed { ticket } } else { StoreAnswer::Failed { ticket } };
+                if result.is_ok() { StoreResponse::Committed { ticket } } else { StoreResponse::Failed { ticket } };
             (self.answer)(core, answer);
         }
     }
 
     /// Publishes the number of dead letters, and logs evictions.
     fn report_dead_letters(&mut self) {
-        let count @ DeadLetterCount { held, evictions, acknowledged } = self.backend.dead_letters();
+        let count @ DeadLetterCount { held, evictions, acknowledged } = self.backend.dead_letter_count();
         let reported = std::mem::replace(&mut self.reported, count);
         self.health.dead_letters.store(held, Ordering::Relaxed);
         self.metrics.dead_letters.set(held);
@@ -195,17 +195,17 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
             warn!(
                 "the dead letter queue is full at {held} entries: deleted the {evicted} oldest of the sessions that \
                  hold the most, last from session {:?}; resend or drop them with aep-relay dlq",
-                self.backend.last_evicted()
+                self.backend.last_evicted_session()
             );
         }
     }
 
     /// Saves kept edits for the next retry, except for attempts.
-    fn keep(&mut self, edits: &mut Vec<Edit>) {
+    fn save_for_retry(&mut self, edits: &mut Vec<Edit>) {
         self.kept.extend(edits.drain(..).filter(|edit| !matches!(edit, Edit::Attempt { .. })));
     }
 
-    fn fail(&mut self, error: &dyn Display) {
+    fn on_write_error(&mut self, error: &dyn Display) {
         if self.backend.has_closed() {
             return;
         }
@@ -243,7 +243,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
         while let Some((core, token, question)) = self.queries.pop_front() {
             let found = self.backend.query(&question);
             let found = found.inspect_err(|error| error!("cannot read {}: {error}", B::NAME)).ok();
-            (self.answer)(core, StoreAnswer::Answered { token, found });
+            (self.answer)(core, StoreResponse::Answered { token, found });
             if !self.queue.is_empty() {
                 return;
             }
@@ -255,7 +255,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
         if self.needs_cleanup && self.retry_at.is_none() {
             match self.backend.clean_up() {
                 Ok(more) => self.needs_cleanup = more,
-                Err(error) => self.fail(&error),
+                Err(error) => self.on_write_error(&error),
             }
         }
     }

@@ -61,7 +61,7 @@ pub(crate) struct PieceInput<'a> {
 }
 
 /// Returns a raw deflate compressor with a 32 KiB window.
-pub(crate) fn compressor() -> Compress {
+pub(crate) fn new_compressor() -> Compress {
     Compress::new(Compression::new(6), false)
 }
 
@@ -100,7 +100,7 @@ impl Coding {
     }
 
     /// Returns whether `bytes` are exactly the SSE message `content`.
-    pub(crate) fn is_message(self, bytes: &[u8], content: &[u8]) -> bool {
+    pub(crate) fn equals_sse_message(self, bytes: &[u8], content: &[u8]) -> bool {
         match self {
             Self::Gzip { input: StreamFraming::UntilClose, .. } => bytes == content,
             Self::Gzip { input: StreamFraming::Chunked, .. } => {
@@ -138,7 +138,7 @@ struct MessagePart<'a> {
 
 impl<'a> PieceInput<'a> {
     /// Calls `visit` for each message, or part of one. Returns the bytes that remain of the last message.
-    fn visit(self, mut visit: impl FnMut(MessagePart<'a>)) -> u32 {
+    fn for_each_message(self, mut visit: impl FnMut(MessagePart<'a>)) -> u32 {
         let is_chunked = matches!(self.coding, Coding::Gzip { input: StreamFraming::Chunked, .. });
         let (mut rest, mut left) = (self.bytes, self.message_left as usize);
         while !rest.is_empty() {
@@ -178,7 +178,7 @@ impl PieceEncoder {
         match input.coding {
             Coding::Gzip { output, .. } => {
                 content.clear();
-                let message_left = input.visit(|part| content.extend_from_slice(part.content));
+                let message_left = input.for_each_message(|part| content.extend_from_slice(part.content));
                 deflate(compressor, content, deflated);
                 output.encode(out, deflated);
                 let mut hasher = crc32fast::Hasher::new_with_initial(crc);
@@ -188,7 +188,7 @@ impl PieceEncoder {
             }
             Coding::WebSocket { takeover } => {
                 let mut enters_window = false;
-                let message_left = input.visit(|part| {
+                let message_left = input.for_each_message(|part| {
                     let is_eligible = part.framed.len() >= FRAME_BYTES_MIN && frame::is_text(part.framed);
                     let Some(compressor) = compressor.as_deref_mut().filter(|_| is_eligible) else {
                         return out.extend_from_slice(part.framed);
@@ -209,7 +209,7 @@ impl PieceEncoder {
 /// Replaces `out` with `content` as deflate blocks that end with a sync flush.
 pub(crate) fn deflate(compressor: Option<&mut Compress>, mut content: &[u8], out: &mut Vec<u8>) {
     out.clear();
-    let Some(compressor) = compressor else { return store(content, out) };
+    let Some(compressor) = compressor else { return append_stored_blocks(content, out) };
     loop {
         out.reserve(content.len() + content.len() / 8 + 64);
         let before = compressor.total_in();
@@ -225,7 +225,7 @@ pub(crate) fn deflate(compressor: Option<&mut Compress>, mut content: &[u8], out
 
 /// Appends `content` as stored deflate blocks, and then the empty block of a sync flush. Go's inflater, which Caddy and
 /// Traefik use, holds back its output until it reads that block.
-fn store(content: &[u8], out: &mut Vec<u8>) {
+fn append_stored_blocks(content: &[u8], out: &mut Vec<u8>) {
     for block in content.chunks(usize::from(u16::MAX)) {
         let len = block.len() as u16;
         out.push(STORED_BLOCK);
@@ -257,7 +257,7 @@ impl GzipChecksum {
     /// Appends the start of a gzip member to `out`, with `first` as its first content.
     pub(crate) fn begin(framing: StreamFraming, first: &[u8], out: &mut Vec<u8>) -> Self {
         let mut start = GZIP_HEADER.to_vec();
-        store(first, &mut start);
+        append_stored_blocks(first, &mut start);
         framing.encode(out, &start);
         Self { difference: crc32fast::hash(first), total_bytes: first.len() as u32, ..Self::default() }
     }
@@ -278,7 +278,7 @@ impl GzipChecksum {
     /// Appends the end of the gzip member and of the HTTP body to `out`.
     pub(crate) fn finish(self, framing: StreamFraming, out: &mut Vec<u8>) {
         framing.encode(out, &[&LAST_BLOCK[..], &self.crc().to_le_bytes(), &self.total_bytes.to_le_bytes()].concat());
-        out.extend_from_slice(framing.last());
+        out.extend_from_slice(framing.terminator());
     }
 
     fn crc(self) -> u32 {

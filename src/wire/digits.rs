@@ -1,12 +1,12 @@
 //! Writes numbers as ASCII digits, without `fmt` or temporary allocations.
 
 pub(super) fn push_decimal(out: &mut Vec<u8>, value: u64) {
-    push::<10>(out, value);
+    push_digits::<10>(out, value);
 }
 
 /// Appends `value` in lower-case hexadecimal.
 pub(super) fn push_hex(out: &mut Vec<u8>, value: u64) {
-    push::<16>(out, value);
+    push_digits::<16>(out, value);
 }
 
 /// Returns the number of digits that [`push_decimal`] writes.
@@ -19,7 +19,7 @@ pub(super) fn hex_len(value: u64) -> usize {
     value.checked_ilog2().map_or(1, |log| log as usize / 4 + 1)
 }
 
-fn push<const BASE: u64>(out: &mut Vec<u8>, mut value: u64) {
+fn push_digits<const BASE: u64>(out: &mut Vec<u8>, mut value: u64) {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     // 2^64 − 1 has 20 digits in decimal, fewer in hexadecimal.
     let mut digits = [0; 20];
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn agrees_with_fmt(value: u64) {
+    fn assert_matches_fmt(value: u64) {
         let (mut decimal, mut hex) = (Vec::new(), Vec::new());
         push_decimal(&mut decimal, value);
         push_hex(&mut hex, value);
@@ -50,16 +50,16 @@ mod tests {
     }
 
     #[test]
-    fn the_edges_of_each_width_agree_with_fmt() {
+    fn numbers_at_digit_count_boundaries_match_std_formatting() {
         for value in [0, 9, 10, 15, 16, 99, 100, 255, 256, u64::MAX / 10, u64::MAX] {
-            agrees_with_fmt(value);
+            assert_matches_fmt(value);
         }
     }
 
     proptest! {
         #[test]
-        fn every_number_agrees_with_fmt(value: u64, shift in 0_u32..64) {
-            agrees_with_fmt(value >> shift);
+        fn arbitrary_numbers_match_std_formatting(value: u64, shift in 0_u32..64) {
+            assert_matches_fmt(value >> shift);
         }
     }
 }

@@ -23,7 +23,7 @@ pub struct LineCount {
 
 impl LineCount {
     /// Continues counting while `budget` lasts. Returns the count at the end of the body, or when it reaches `enough`.
-    pub fn walk(&mut self, body: &[u8], enough: usize, budget: &mut usize) -> Option<usize> {
+    pub fn count_within_budget(&mut self, body: &[u8], enough: usize, budget: &mut usize) -> Option<usize> {
         while self.lines < enough && self.at < body.len() {
             if *budget == 0 {
                 return None;
@@ -60,11 +60,11 @@ mod tests {
     use super::*;
 
     /// Returns the line count and the number of calls that it took.
-    fn count(body: &[u8], enough: usize, budget: usize) -> (usize, usize) {
+    fn count_lines(body: &[u8], enough: usize, budget: usize) -> (usize, usize) {
         let mut count = LineCount::default();
         for slices in 1.. {
             let (before, mut left) = (count.at, budget);
-            let counted = count.walk(body, enough, &mut left);
+            let counted = count.count_within_budget(body, enough, &mut left);
             assert!(count.at - before <= budget * BYTES_PER_COST, "a slice scanned more than its budget");
             if let Some(lines) = counted {
                 return (lines, slices);
@@ -86,21 +86,21 @@ mod tests {
             (b"a\r\n\r\n                                 b                               \n\nc\n", 3),
         ] {
             for budget in 1..40 {
-                assert_eq!(count(body, 10, budget).0, lines, "{} with a budget of {budget}", body.escape_ascii());
+                assert_eq!(count_lines(body, 10, budget).0, lines, "{} with a budget of {budget}", body.escape_ascii());
             }
         }
-        assert_eq!(count(b"a\nb\nc\nd", 2, 1000).0, 2, "counting should stop at the requested number");
+        assert_eq!(count_lines(b"a\nb\nc\nd", 2, 1000).0, 2, "counting should stop at the requested number");
     }
 
     #[test]
-    fn a_flood_of_blank_lines_takes_many_slices() {
+    fn many_blank_lines_are_scanned_over_many_calls() {
         let budget = 256 << 10;
         let mut body = vec![b'\n'; 16 << 20];
         *body.last_mut().unwrap() = b'x';
-        let (lines, slices) = count(&body, 10_001, budget);
+        let (lines, slices) = count_lines(&body, 10_001, budget);
         assert_eq!(lines, 1);
         assert!(slices > 500, "{slices} slices of at most {} lines", budget / LINE_COST);
-        let (lines, slices) = count(&vec![b' '; 16 << 20], 10_001, budget);
+        let (lines, slices) = count_lines(&vec![b' '; 16 << 20], 10_001, budget);
         assert_eq!((lines, slices), (0, 8));
     }
 }

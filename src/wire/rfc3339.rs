@@ -3,13 +3,13 @@
 /// Returns whether `text` is a `date-time` with a real calendar date and a zone. Allows `t`, `z` and second 60.
 #[must_use]
 pub fn is_date_time(text: &str) -> bool {
-    date_time(text.as_bytes()).is_some()
+    parse_date_time(text.as_bytes()).is_some()
 }
 
 /// Parses a `date-time` to milliseconds since 1970, truncating finer digits. A leap second equals the next second.
 #[must_use]
-pub fn unix_ms(text: &str) -> Option<i64> {
-    let DateTime { year, month, day, second, fraction } = date_time(text.as_bytes())?;
+pub fn parse_unix_ms(text: &str) -> Option<i64> {
+    let DateTime { year, month, day, second, fraction } = parse_date_time(text.as_bytes())?;
     // Count from 1 March of the year 0, so that a leap day is the last day of its year.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
@@ -41,29 +41,31 @@ struct DateTime<'a> {
 
 /// Parses a `date-time`. Always inlined, so that validation, which runs for every event, skips the unused arithmetic.
 #[inline(always)]
-fn date_time(text: &[u8]) -> Option<DateTime<'_>> {
+fn parse_date_time(text: &[u8]) -> Option<DateTime<'_>> {
     let (head, rest) = text.split_first_chunk::<19>()?;
     let [y1, y2, y3, y4, b'-', m1, m2, b'-', d1, d2, b'T' | b't', h1, h2, b':', n1, n2, b':', s1, s2] = *head else {
         return None;
     };
-    let year = two_digits(y1, y2)? * 100 + two_digits(y3, y4)?;
-    let (month, day) = (two_digits(m1, m2)?, two_digits(d1, d2)?);
-    if day == 0 || day > days_in(year, month)? {
+    let year = parse_two_digits(y1, y2)? * 100 + parse_two_digits(y3, y4)?;
+    let (month, day) = (parse_two_digits(m1, m2)?, parse_two_digits(d1, d2)?);
+    if day == 0 || day > days_in_month(year, month)? {
         return None;
     }
-    let second = two_digits(s1, s2).filter(|second| *second <= 60)?;
-    let (fraction, zone) = fraction(rest)?;
+    let second = parse_two_digits(s1, s2).filter(|second| *second <= 60)?;
+    let (fraction, zone) = parse_fraction(rest)?;
     let offset = match *zone {
         [b'Z' | b'z'] => 0,
-        [sign @ (b'+' | b'-'), h1, h2, b':', m1, m2] => minutes(h1, h2, m1, m2)? * if sign == b'+' { 1 } else { -1 },
+        [sign @ (b'+' | b'-'), h1, h2, b':', m1, m2] => {
+            parse_hhmm_to_minutes(h1, h2, m1, m2)? * if sign == b'+' { 1 } else { -1 }
+        }
         _ => return None,
     };
-    let second = (minutes(h1, h2, n1, n2)? - offset) * 60 + i64::from(second);
+    let second = (parse_hhmm_to_minutes(h1, h2, n1, n2)? - offset) * 60 + i64::from(second);
     Some(DateTime { year: year.into(), month: month.into(), day: day.into(), second, fraction })
 }
 
 /// Parses an optional `"." 1*DIGIT`. Returns its digits and the remaining input.
-fn fraction(rest: &[u8]) -> Option<(&[u8], &[u8])> {
+fn parse_fraction(rest: &[u8]) -> Option<(&[u8], &[u8])> {
     let Some(after) = rest.strip_prefix(b".") else {
         return Some((&[], rest));
     };
@@ -72,17 +74,17 @@ fn fraction(rest: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Converts the `HH` and `MM` digits of a time or an offset to minutes.
-fn minutes(h1: u8, h2: u8, m1: u8, m2: u8) -> Option<i64> {
-    let (hours, minutes) = (two_digits(h1, h2)?, two_digits(m1, m2)?);
+fn parse_hhmm_to_minutes(h1: u8, h2: u8, m1: u8, m2: u8) -> Option<i64> {
+    let (hours, minutes) = (parse_two_digits(h1, h2)?, parse_two_digits(m1, m2)?);
     (hours <= 23 && minutes <= 59).then(|| i64::from(hours * 60 + minutes))
 }
 
-fn two_digits(tens: u8, ones: u8) -> Option<u32> {
+fn parse_two_digits(tens: u8, ones: u8) -> Option<u32> {
     (tens.is_ascii_digit() && ones.is_ascii_digit()).then(|| u32::from(tens - b'0') * 10 + u32::from(ones - b'0'))
 }
 
 /// Returns a month's length in the Gregorian calendar, or `None` for an invalid month.
-fn days_in(year: u32, month: u32) -> Option<u32> {
+fn days_in_month(year: u32, month: u32) -> Option<u32> {
     Some(match month {
         1 | 3 | 5 | 7 | 8 | 10 | 12 => 31,
         4 | 6 | 9 | 11 => 30,
@@ -162,16 +164,16 @@ mod tests {
             ("0000-01-01T00:00:00Z", -62_167_219_200_000),
             ("9999-12-31T23:59:59.999999Z", 253_402_300_799_999),
         ] {
-            assert_eq!(unix_ms(text), Some(ms), "{text}");
+            assert_eq!(parse_unix_ms(text), Some(ms), "{text}");
         }
-        assert_eq!(unix_ms("1970-01-01"), None);
+        assert_eq!(parse_unix_ms("1970-01-01"), None);
     }
 
     proptest! {
         #[test]
         fn formatted_times_round_trip(ms in 0..253_402_300_800_000_u64) {
             let text = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
-            prop_assert_eq!(unix_ms(&text), i64::try_from(ms).ok());
+            prop_assert_eq!(parse_unix_ms(&text), i64::try_from(ms).ok());
         }
     }
 }

@@ -56,20 +56,20 @@ impl EventId<'_> {
 pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
     let id = id.filter(EventId::can_round_trip);
     let id_bytes = id.map_or(0, |id| id.line_len());
-    let (kind_bytes, data_bytes) = (text_len(kind.as_bytes()), text_len(data));
+    let (kind_bytes, data_bytes) = (len_without_line_breaks(kind.as_bytes()), len_without_line_breaks(data));
     let content_bytes = id_bytes + "event: \ndata: \n\n".len() + kind_bytes + data_bytes;
-    framing.begin(out, content_bytes);
+    framing.encode_prefix(out, content_bytes);
     let start = out.len();
     if let Some(id) = id {
         id.push_line(out);
     }
     out.extend_from_slice(b"event: ");
-    push_measured_text(out, kind.as_bytes(), kind_bytes);
+    push_text_with_known_len(out, kind.as_bytes(), kind_bytes);
     out.extend_from_slice(b"\ndata: ");
-    push_measured_text(out, data, data_bytes);
+    push_text_with_known_len(out, data, data_bytes);
     out.extend_from_slice(b"\n\n");
     debug_assert_eq!(out.len() - start, content_bytes);
-    framing.finish(out, content_bytes);
+    framing.encode_suffix(out, content_bytes);
 }
 
 /// Appends one event without HTTP framing. `write` appends the data in place, and must not write CR or LF.
@@ -78,7 +78,7 @@ pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write
         id.push_line(out);
     }
     out.extend_from_slice(b"event: ");
-    push_text(out, kind.as_bytes());
+    push_without_line_breaks(out, kind.as_bytes());
     out.extend_from_slice(b"\ndata: ");
     let start = out.len();
     write(out);
@@ -96,35 +96,35 @@ pub fn encode_id(out: &mut Vec<u8>, framing: StreamFraming, id: EventId<'_>) -> 
         return false;
     }
     let content_bytes = id.line_len() + 1;
-    framing.begin(out, content_bytes);
+    framing.encode_prefix(out, content_bytes);
     id.push_line(out);
     out.push(b'\n');
-    framing.finish(out, content_bytes);
+    framing.encode_suffix(out, content_bytes);
     true
 }
 
 /// Appends one comment.
 pub fn encode_comment(out: &mut Vec<u8>, framing: StreamFraming, text: &[u8]) {
-    let content_bytes = ": \n\n".len() + text_len(text);
-    framing.begin(out, content_bytes);
+    let content_bytes = ": \n\n".len() + len_without_line_breaks(text);
+    framing.encode_prefix(out, content_bytes);
     out.extend_from_slice(b": ");
-    push_text(out, text);
+    push_without_line_breaks(out, text);
     out.extend_from_slice(b"\n\n");
-    framing.finish(out, content_bytes);
+    framing.encode_suffix(out, content_bytes);
 }
 
-/// Returns the number of bytes that [`push_text`] writes.
-fn text_len(text: &[u8]) -> usize {
+/// Returns the number of bytes that [`push_without_line_breaks`] writes.
+fn len_without_line_breaks(text: &[u8]) -> usize {
     text.len() - memchr2_iter(b'\r', b'\n', text).count()
 }
 
-/// Like [`push_text`], but does not search again if `len`, the text's [`text_len`], shows that it has no line break.
-fn push_measured_text(out: &mut Vec<u8>, text: &[u8], len: usize) {
-    if len == text.len() { out.extend_from_slice(text) } else { push_text(out, text) }
+/// Like [`push_without_line_breaks`], but does not search again if `len`, the text's [`len_without_line_breaks`], shows that it has no line break.
+fn push_text_with_known_len(out: &mut Vec<u8>, text: &[u8], len: usize) {
+    if len == text.len() { out.extend_from_slice(text) } else { push_without_line_breaks(out, text) }
 }
 
 /// Appends text without its line breaks.
-fn push_text(out: &mut Vec<u8>, mut text: &[u8]) {
+fn push_without_line_breaks(out: &mut Vec<u8>, mut text: &[u8]) {
     while let Some(at) = memchr2(b'\r', b'\n', text) {
         let (line, rest) = text.split_at(at);
         out.extend_from_slice(line);
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn event(framing: StreamFraming, id: Option<EventId<'_>>, kind: &str, data: &str) -> String {
+    fn encoded_event(framing: StreamFraming, id: Option<EventId<'_>>, kind: &str, data: &str) -> String {
         let mut out = Vec::new();
         encode_event(&mut out, framing, id, kind, data.as_bytes());
         String::from_utf8(out).unwrap()
@@ -149,16 +149,19 @@ mod tests {
     #[test]
     fn an_event_has_id_type_data_and_a_blank_line() {
         assert_eq!(
-            event(StreamFraming::UntilClose, Some(AT), "run.started", r#"{"x":1}"#),
+            encoded_event(StreamFraming::UntilClose, Some(AT), "run.started", r#"{"x":1}"#),
             "id: a:b c:0:9223372036854775807\nevent: run.started\ndata: {\"x\":1}\n\n"
         );
-        assert_eq!(event(StreamFraming::UntilClose, None, "agent.online", "{}"), "event: agent.online\ndata: {}\n\n");
+        assert_eq!(
+            encoded_event(StreamFraming::UntilClose, None, "agent.online", "{}"),
+            "event: agent.online\ndata: {}\n\n"
+        );
     }
 
     #[test]
     fn one_chunk_holds_exactly_one_message() {
         assert_eq!(
-            event(StreamFraming::Chunked, None, "agent.online", "{}"),
+            encoded_event(StreamFraming::Chunked, None, "agent.online", "{}"),
             "1e\r\nevent: agent.online\ndata: {}\n\n\r\n"
         );
         let mut out = Vec::new();
@@ -173,7 +176,10 @@ mod tests {
             for numbers in [&[][..], &[1, 2]] {
                 let id = EventId { text: session, numbers };
                 assert!(!id.can_round_trip(), "{id:?}");
-                assert_eq!(event(StreamFraming::Chunked, Some(id), "x.y", "{}"), "15\r\nevent: x.y\ndata: {}\n\n\r\n");
+                assert_eq!(
+                    encoded_event(StreamFraming::Chunked, Some(id), "x.y", "{}"),
+                    "15\r\nevent: x.y\ndata: {}\n\n\r\n"
+                );
                 assert!(!encode_id(&mut Vec::new(), StreamFraming::Chunked, id));
             }
         }
@@ -185,10 +191,13 @@ mod tests {
     }
 
     #[test]
-    fn an_id_may_be_any_text_and_stand_alone() {
+    fn id_can_be_any_text_and_can_be_sent_without_an_event() {
         assert!(!EventId { text: "", numbers: &[] }.can_round_trip());
         let id = EventId { text: "evt_01:x", numbers: &[] };
-        assert_eq!(event(StreamFraming::UntilClose, Some(id), "a.b", "1"), "id: evt_01:x\nevent: a.b\ndata: 1\n\n");
+        assert_eq!(
+            encoded_event(StreamFraming::UntilClose, Some(id), "a.b", "1"),
+            "id: evt_01:x\nevent: a.b\ndata: 1\n\n"
+        );
         let mut out = Vec::new();
         assert!(encode_id(&mut out, StreamFraming::UntilClose, id));
         assert!(encode_id(&mut out, StreamFraming::Chunked, EventId { text: "s", numbers: &[0, 12] }));
@@ -197,7 +206,10 @@ mod tests {
 
     #[test]
     fn line_breaks_in_texts_are_left_out() {
-        assert_eq!(event(StreamFraming::Chunked, None, "x\ny", "{\r\n}\n"), "14\r\nevent: xy\ndata: {}\n\n\r\n");
+        assert_eq!(
+            encoded_event(StreamFraming::Chunked, None, "x\ny", "{\r\n}\n"),
+            "14\r\nevent: xy\ndata: {}\n\n\r\n"
+        );
         let mut out = Vec::new();
         encode_comment(&mut out, StreamFraming::Chunked, b"a\n\rb\n");
         assert_eq!(out, b"6\r\n: ab\n\n\r\n");
@@ -205,7 +217,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_message_is_one_whole_chunk_of_one_message(
+        fn arbitrary_content_encodes_as_one_message_in_one_chunk(
             session in "[a-c\r\n\0\t \x1b\x7f:]{0,6}", epoch: u64, seq: u64, kind in ".{0,8}", data in "[a{}\r\n]{0,40}",
         ) {
             let mut out = Vec::new();

@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 
+pub use crate::wire::compat::url::*;
 use memchr::memchr2;
 
 /// A request target's path and query.
@@ -21,7 +22,7 @@ impl<'a> Target<'a> {
     /// Splits a target into its path and query, ignoring any scheme and authority.
     #[must_use]
     pub fn parse(target: &'a str) -> Self {
-        let local = local_part(target);
+        let local = path_and_query(target);
         let (path, query) = local.split_once('?').unwrap_or((local, ""));
         Self { path: if path.is_empty() { "/" } else { path }, query }
     }
@@ -36,13 +37,13 @@ impl<'a> Target<'a> {
 
     /// Returns the decoded value of the first parameter named `name`.
     #[must_use]
-    pub fn first(&self, name: &str) -> Option<Result<Cow<'a, str>, QueryFault>> {
+    pub fn first(&self, name: &str) -> Option<Result<Cow<'a, str>, QueryError>> {
         self.pairs().find(|pair| pair.name.as_deref() == Ok(name)).map(|pair| pair.value)
     }
 
     /// Returns the first value of a parameter, decoded as browsers do: a stray `%` stays, and invalid UTF-8 is
     /// replaced.
-    pub(crate) fn first_lossy(&self, name: &str) -> Option<Cow<'a, str>> {
+    pub(crate) fn first_value_lossy(&self, name: &str) -> Option<Cow<'a, str>> {
         form_urlencoded::parse(self.query.as_bytes()).find(|(found, _)| found == name).map(|(_, value)| value)
     }
 }
@@ -51,14 +52,14 @@ impl<'a> Target<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pair<'a> {
     /// The decoded name.
-    pub name: Result<Cow<'a, str>, QueryFault>,
+    pub name: Result<Cow<'a, str>, QueryError>,
     /// The decoded value, which is empty if there is no `=`.
-    pub value: Result<Cow<'a, str>, QueryFault>,
+    pub value: Result<Cow<'a, str>, QueryError>,
 }
 
 /// Why a query parameter's name or value cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueryFault {
+pub enum QueryError {
     /// A `%` is not followed by two hexadecimal digits.
     Escape,
     /// The decoded bytes are invalid UTF-8.
@@ -69,7 +70,7 @@ pub enum QueryFault {
 ///
 /// # Errors
 /// An escape or the resulting UTF-8 is invalid.
-pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryFault> {
+pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryError> {
     let Some(first) = memchr2(b'+', b'%', text.as_bytes()) else {
         return Ok(Cow::Borrowed(text));
     };
@@ -83,7 +84,7 @@ pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryFault> {
             b'%' => {
                 let (high, low) = (hex_digit(rest.first()), hex_digit(rest.get(1)));
                 let (Some(high), Some(low)) = (high, low) else {
-                    return Err(QueryFault::Escape);
+                    return Err(QueryError::Escape);
                 };
                 decoded.push(high << 4 | low);
                 rest = rest.get(2..).unwrap_or_default();
@@ -91,7 +92,7 @@ pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryFault> {
             _ => decoded.push(b),
         }
     }
-    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| QueryFault::Utf8)
+    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| QueryError::Utf8)
 }
 
 fn hex_digit(b: Option<&u8>) -> Option<u8> {
@@ -99,18 +100,18 @@ fn hex_digit(b: Option<&u8>) -> Option<u8> {
 }
 
 /// Strips the scheme and authority from an absolute-form target.
-fn local_part(target: &str) -> &str {
-    absolute(target).map_or(target, |(_, local)| if local.is_empty() { "/" } else { local })
+fn path_and_query(target: &str) -> &str {
+    split_absolute_form(target).map_or(target, |(_, local)| if local.is_empty() { "/" } else { local })
 }
 
 /// Returns the host and port of an absolute-form target, or `None` for any other form.
 #[must_use]
 pub fn authority(target: &str) -> Option<&str> {
-    absolute(target).map(|(authority, _)| authority)
+    split_absolute_form(target).map(|(authority, _)| authority)
 }
 
 /// Splits an absolute-form target into its authority and the rest.
-fn absolute(target: &str) -> Option<(&str, &str)> {
+fn split_absolute_form(target: &str) -> Option<(&str, &str)> {
     if target.starts_with(['/', '*']) {
         return None;
     }
@@ -153,47 +154,51 @@ mod tests {
         }
     }
 
-    fn pairs(query: &str) -> Vec<Pair<'_>> {
+    fn parse_query_pairs(query: &str) -> Vec<Pair<'_>> {
         Target { path: "/", query }.pairs().collect()
     }
 
-    fn ok<'a>(name: &'a str, value: &'a str) -> Pair<'a> {
+    fn valid_pair<'a>(name: &'a str, value: &'a str) -> Pair<'a> {
         Pair { name: Ok(name.into()), value: Ok(value.into()) }
     }
 
     #[test]
     fn pairs_are_form_decoded() {
         assert_eq!(
-            pairs("filter=%7B%22a+b%22%3A1%7d&&live=0&from&=x&q=a=b%26c&k%65y=%C3%a9&raw=é{\"x\":1}"),
+            parse_query_pairs("filter=%7B%22a+b%22%3A1%7d&&live=0&from&=x&q=a=b%26c&k%65y=%C3%a9&raw=é{\"x\":1}"),
             [
-                ok("filter", r#"{"a b":1}"#),
-                ok("live", "0"),
-                ok("from", ""),
-                ok("", "x"),
-                ok("q", "a=b&c"),
-                ok("key", "é"),
-                ok("raw", r#"é{"x":1}"#),
+                valid_pair("filter", r#"{"a b":1}"#),
+                valid_pair("live", "0"),
+                valid_pair("from", ""),
+                valid_pair("", "x"),
+                valid_pair("q", "a=b&c"),
+                valid_pair("key", "é"),
+                valid_pair("raw", r#"é{"x":1}"#),
             ]
         );
-        assert_eq!(pairs(""), []);
+        assert_eq!(parse_query_pairs(""), []);
     }
 
     #[test]
     fn decoding_error_affects_only_its_parameter() {
         let faulty = |fault| Pair { name: Ok("a".into()), value: Err(fault) };
         for (query, fault) in [
-            ("a=%", QueryFault::Escape),
-            ("a=%4", QueryFault::Escape),
-            ("a=%4g", QueryFault::Escape),
-            ("a=%+1", QueryFault::Escape),
-            ("a=%é", QueryFault::Escape),
-            ("a=x%FF", QueryFault::Utf8),
-            ("a=%C3", QueryFault::Utf8),
-            ("a=%ED%A0%80", QueryFault::Utf8),
+            ("a=%", QueryError::Escape),
+            ("a=%4", QueryError::Escape),
+            ("a=%4g", QueryError::Escape),
+            ("a=%+1", QueryError::Escape),
+            ("a=%é", QueryError::Escape),
+            ("a=x%FF", QueryError::Utf8),
+            ("a=%C3", QueryError::Utf8),
+            ("a=%ED%A0%80", QueryError::Utf8),
         ] {
-            assert_eq!(pairs(&format!("b=1&{query}&c=2")), [ok("b", "1"), faulty(fault), ok("c", "2")], "{query}");
+            assert_eq!(
+                parse_query_pairs(&format!("b=1&{query}&c=2")),
+                [valid_pair("b", "1"), faulty(fault), valid_pair("c", "2")],
+                "{query}"
+            );
         }
-        assert_eq!(pairs("%zz=1"), [Pair { name: Err(QueryFault::Escape), value: Ok("1".into()) }]);
+        assert_eq!(parse_query_pairs("%zz=1"), [Pair { name: Err(QueryError::Escape), value: Ok("1".into()) }]);
     }
 
     #[test]
@@ -201,7 +206,7 @@ mod tests {
         let target = Target { path: "/", query: "%zz=0&b=&%61=1+2&a=3&c=%" };
         assert_eq!(target.first("a"), Some(Ok("1 2".into())));
         assert_eq!(target.first("b"), Some(Ok("".into())));
-        assert_eq!(target.first("c"), Some(Err(QueryFault::Escape)));
+        assert_eq!(target.first("c"), Some(Err(QueryError::Escape)));
         assert_eq!(target.first("d"), None);
     }
 
@@ -212,13 +217,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_decodes_to_itself(text in ".{0,40}") {
+        fn form_encoding_round_trips(text in ".{0,40}") {
             let encoded: String = text.bytes().map(|b| if b == b' ' { "+".into() } else { format!("%{b:02X}") }).collect();
             prop_assert_eq!(form_decode(&encoded), Ok(Cow::Owned::<str>(text)));
         }
 
         #[test]
-        fn no_target_panics(target in "(https?:)?[/?*%+&=:0-9a-fé]{0,30}") {
+        fn arbitrary_target_does_not_panic(target in "(https?:)?[/?*%+&=:0-9a-fé]{0,30}") {
             let target = Target::parse(&target);
             prop_assert!(!target.path.is_empty());
             for pair in target.pairs() {

@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-use super::shaping::{self, Shape};
+use super::shaping::{self, ShapingOptions};
 use super::*;
 
 #[test]
 #[ignore = "slow"]
 fn the_rate_of_a_server_with_a_fixed_service_time_is_found_within_ten_percent() {
-    let relay = Relay::plain();
-    let server = shaping::start(relay.address(), Shape { service_time: Duration::from_millis(20), ..Shape::default() });
-    let page = support::system_scratch("capacity.html");
+    let relay = Relay::start_default();
+    let server = shaping::start(
+        relay.address(),
+        ShapingOptions { service_time: Duration::from_millis(20), ..ShapingOptions::default() },
+    );
+    let page = support::system_scratch_path("capacity.html");
     // The service time, and not the speed of this machine, decides the result: a pause must exceed 0.5 s to matter.
     let search = format!("capacity --consumers 2 --p99 500ms --duration 2s --warmup 0s --report {}", page.display());
     let (status, report, stderr) = run(&mut command(&search, server));
@@ -31,7 +34,7 @@ fn the_rate_of_a_server_with_a_fixed_service_time_is_found_within_ten_percent() 
 const CONSUMERS: &str = "capacity --consumers 4 --rate 20 --p99 10s --duration 100ms --warmup 0s";
 
 #[test]
-fn the_consumers_that_a_relays_connection_limit_allows_are_found() {
+fn the_search_finds_the_consumer_count_that_the_connection_limit_allows() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_CONNECTIONS", 100);
     });
@@ -43,7 +46,7 @@ fn the_consumers_that_a_relays_connection_limit_allows_are_found() {
 
 #[test]
 fn a_generator_that_reaches_its_limit_first_says_so() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut limited = Command::new("sh");
     limited.args(["-c", r#"ulimit -n 60 && exec "$0" "$@""#, env!("CARGO_BIN_EXE_aep-load")]);
     limited.args(CONSUMERS.split(' ')).args(["--target", &relay.address().to_string(), "--threads", "1"]);
@@ -55,7 +58,7 @@ fn a_generator_that_reaches_its_limit_first_says_so() {
 
 #[test]
 fn a_server_that_loses_events_has_no_capacity() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let lossy = proxy::start(relay.address(), Fault::LeftOut { lost: 1, said: 1 });
     let search = "capacity --consumers 2 --rate 100 --p99 10s --duration 100ms --warmup 0s";
     let (status, report, stderr) = run(&mut command(search, lossy));
@@ -65,14 +68,14 @@ fn a_server_that_loses_events_has_no_capacity() {
 
 #[test]
 fn a_server_that_duplicates_events_fails_the_search() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let search = "capacity --consumers 2 --rate 100 --p99 10s --duration 100ms --warmup 0s";
     let (status, report, stderr) = run(&mut command(search, proxy::start(relay.address(), Fault::Doubled)));
     assert_eq!((status, &report["faults"][0]), (Some(1), &"2 duplicated".into()), "{stderr}{report:#}");
 }
 
 #[test]
-fn a_server_that_dies_ends_the_search_with_the_load_that_it_had() {
+fn a_server_crash_ends_the_search_and_reports_the_load_at_that_time() {
     // No other test's server may take the port after the kill.
     let mut relay = Relay::start(|options| _ = options.env("AEP_PORT", support::port::free_port()));
     let mut child =
@@ -80,14 +83,14 @@ fn a_server_that_dies_ends_the_search_with_the_load_that_it_had() {
     let mut first_step = String::new();
     BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut first_step).unwrap();
     relay.kill();
-    let (status, report, stderr) = outcome(child.wait_with_output().unwrap());
+    let (status, report, stderr) = parse_output(child.wait_with_output().unwrap());
     assert_eq!(status, Some(2), "{stderr}{report:#}");
     assert!(stderr.contains("stopped answering at") && stderr.contains("the highest load that passed was"), "{stderr}");
 }
 
 #[test]
 fn the_time_limit_ends_a_search_early_and_must_allow_a_confirmation() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let search = "capacity --consumers 1 --p99 10s --duration 500ms --warmup 0s --time-limit";
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
     command.args(search.split(' ')).args(["4s", "--target", &relay.address().to_string()]);
@@ -105,7 +108,7 @@ fn a_search_tries_fewer_publishers_after_a_connection_limit_has_refused_them() {
         options.env("AEP_MAX_CONNECTIONS", 40);
     });
     // One publisher reaches 10 events per second, so the first repeat asks for 48 publishers.
-    let shape = Shape { delay: Duration::from_millis(50), is_serial: true, ..Shape::default() };
+    let shape = ShapingOptions { delay: Duration::from_millis(50), is_serial: true, ..ShapingOptions::default() };
     let search = "capacity --consumers 2 --rate 120 --p99 10s --duration 1s --warmup 0s";
     let mut child = start(&mut command(search, shaping::start(relay.address(), shape)));
     let mut steps = String::new();
@@ -117,7 +120,7 @@ fn a_search_tries_fewer_publishers_after_a_connection_limit_has_refused_them() {
 }
 
 #[test]
-fn a_step_that_a_restart_of_the_server_ends_is_repeated() {
+fn a_step_interrupted_by_a_server_restart_is_repeated() {
     let port = support::port::free_port();
     let start_relay = || {
         Relay::start(|options| {

@@ -7,25 +7,25 @@ use serde_json::Value;
 
 use super::proxy::{self, Fault};
 use super::support::Relay;
-use super::{aep_load, run, sound};
+use super::{aep_load, run, run_expecting_pass};
 
 /// A relay with devices that may say as much as they like.
-fn relay(directory: &Path) -> Relay {
+fn start_device_relay(directory: &Path) -> Relay {
     Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
         options.env("AEP_DEVICE_RATE", 1_000_000).env("AEP_DEVICE_REGISTER_INTERVAL", 0.001);
     })
 }
 
-fn arguments<'a>(words: &'a str, directory: &'a str) -> Vec<&'a str> {
+fn devices_arguments<'a>(words: &'a str, directory: &'a str) -> Vec<&'a str> {
     ["devices", "--data-dir", directory, "--duration", "1s"].into_iter().chain(words.split(' ')).collect()
 }
 
 #[test]
-fn devices_call_answer_and_update_and_come_back_when_they_are_dropped() {
-    let directory = crate::support::scratch("devices");
-    let (relay, path) = (relay(&directory), directory.to_str().unwrap());
-    let figures = |words: &str| sound(&arguments(words, path), &relay);
+fn devices_call_reply_update_and_reconnect_after_a_disconnect() {
+    let directory = crate::support::scratch_path("devices");
+    let (relay, path) = (start_device_relay(&directory), directory.to_str().unwrap());
+    let figures = |words: &str| run_expecting_pass(&devices_arguments(words, path), &relay);
     let all = figures("--accounts 3 --desktops 2 --phones 4 --updates 20 --events max");
     assert_eq!((&all["registered"], &all["accounts_wrong"], &all["lost"]), (&18.into(), &0.into(), &0.into()));
     assert!(all["slowest_phone_updates_per_s"].as_f64().unwrap() >= 2.0, "{all:#}");
@@ -36,16 +36,16 @@ fn devices_call_answer_and_update_and_come_back_when_they_are_dropped() {
 }
 
 #[test]
-fn a_reply_that_is_damaged_doubled_or_lost_is_found() {
-    let directory = crate::support::scratch("damaged-devices");
-    let (relay, path) = (relay(&directory), directory.to_str().unwrap());
+fn a_damaged_duplicated_or_lost_reply_is_detected() {
+    let directory = crate::support::scratch_path("damaged-devices");
+    let (relay, path) = (start_device_relay(&directory), directory.to_str().unwrap());
     for (fault, name) in [
         (Fault::Bit("\"result\":\"", 7), "damaged"),
         (Fault::Bit("\"id\":\"", 15), "duplicated"),
         (Fault::Doubled, "duplicated"),
         (Fault::LastBit(0), "damaged"),
     ] {
-        let arguments = arguments("--accounts 1 --patience 1s", path);
+        let arguments = devices_arguments("--accounts 1 --patience 1s", path);
         let (status, report, stderr) = run(&mut aep_load(&arguments, proxy::start(relay.address(), fault), "aep"));
         assert_eq!(status, Some(1), "{fault:?}: {stderr}{report:#}");
         assert_ne!(report["figures"][name], Value::from(0), "{fault:?}: {report:#}");

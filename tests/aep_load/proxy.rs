@@ -68,14 +68,14 @@ fn serve(client: Client, relay: SocketAddr, fault: Fault) -> std::io::Result<()>
         if answers.buffer().is_empty() {
             client.flush()?;
         }
-        for message in binding.read(&mut answers)? {
+        for message in binding.read_messages(&mut answers)? {
             let is_event = contains(&message, b"{\"aep") && contains(&message, b"\"mark\":");
             if !is_event && !contains(&message, b"\"result\":") {
-                client.write_all(&binding.framed(&message))?;
+                client.write_all(&binding.frame_message(&message))?;
                 continue;
             }
             events.push(message);
-            for bytes in fault.applied(&events, binding) {
+            for bytes in fault.apply(&events, binding) {
                 client.write_all(&bytes)?;
             }
         }
@@ -84,29 +84,29 @@ fn serve(client: Client, relay: SocketAddr, fault: Fault) -> std::io::Result<()>
 
 impl Binding {
     /// What comes next: the messages of one chunk, or that of one frame.
-    fn read(self, from: &mut impl BufRead) -> std::io::Result<Vec<Vec<u8>>> {
+    fn read_messages(self, from: &mut impl BufRead) -> std::io::Result<Vec<Vec<u8>>> {
         match self {
             Self::EventStream => {
                 let mut line = String::new();
                 from.read_line(&mut line)?;
                 let size = usize::from_str_radix(line.trim_end(), 16).map_err(std::io::Error::other)?;
-                let chunk = bytes(from, size + 2)?;
+                let chunk = read_bytes(from, size + 2)?;
                 let chunk = String::from_utf8(chunk[..size].to_vec()).unwrap();
                 Ok(chunk.split_inclusive("\n\n").map(|message| message.as_bytes().to_vec()).collect())
             }
             Self::WebSocket => {
-                let header = bytes(from, 2)?;
+                let header = read_bytes(from, 2)?;
                 assert_eq!(header[0], 0x81, "whole texts");
                 let size = match header[1] {
-                    126 => usize::from(u16::from_be_bytes(bytes(from, 2)?.try_into().unwrap())),
+                    126 => usize::from(u16::from_be_bytes(read_bytes(from, 2)?.try_into().unwrap())),
                     short => usize::from(short),
                 };
-                Ok(vec![bytes(from, size)?])
+                Ok(vec![read_bytes(from, size)?])
             }
         }
     }
 
-    fn framed(self, message: &[u8]) -> Vec<u8> {
+    fn frame_message(self, message: &[u8]) -> Vec<u8> {
         let size = message.len();
         match self {
             Self::EventStream => [format!("{size:x}\r\n").as_bytes(), message, b"\r\n"].concat(),
@@ -115,7 +115,7 @@ impl Binding {
         }
     }
 
-    fn dropped(self, count: u64) -> Vec<u8> {
+    fn dropped_notice(self, count: u64) -> Vec<u8> {
         match self {
             Self::EventStream => format!(": dropped {count}\n\n").into_bytes(),
             Self::WebSocket => format!("{{\"type\":\"dropped\",\"count\":{count}}}").into_bytes(),
@@ -125,27 +125,28 @@ impl Binding {
 
 impl Fault {
     /// What is sent, framed, for the last of the events so far.
-    fn applied(self, events: &[Vec<u8>], binding: Binding) -> Vec<Vec<u8>> {
+    fn apply(self, events: &[Vec<u8>], binding: Binding) -> Vec<Vec<u8>> {
         let mut message = events.last().unwrap().clone();
-        let mut framed = binding.framed(&message);
+        let mut framed = binding.frame_message(&message);
         let number = events.len();
         match self {
             Self::LeftOut { lost, said } if (VICTIM..VICTIM + lost.max(1)).contains(&number) => {
-                let announced = (number == VICTIM && said > 0).then(|| binding.framed(&binding.dropped(said)));
+                let announced =
+                    (number == VICTIM && said > 0).then(|| binding.frame_message(&binding.dropped_notice(said)));
                 return announced.into_iter().chain((lost == 0).then_some(framed)).collect();
             }
             Self::Late if number == VICTIM => return Vec::new(),
-            Self::Late if number == VICTIM + 1 => return vec![framed, binding.framed(&events[VICTIM - 1])],
+            Self::Late if number == VICTIM + 1 => return vec![framed, binding.frame_message(&events[VICTIM - 1])],
             _ if number != VICTIM => {}
             Self::Bit(behind, offset) => {
                 let at = memchr::memmem::find(&message, behind.as_bytes()).unwrap() + behind.len() + offset;
                 message[at] ^= 1;
-                framed = binding.framed(&message);
+                framed = binding.frame_message(&message);
             }
             Self::LastBit(offset) => {
                 let at = message.len() - 1 - offset;
                 message[at] ^= 1;
-                framed = binding.framed(&message);
+                framed = binding.frame_message(&message);
             }
             Self::FramingBit(at) => framed[at] ^= 1,
             Self::LastFramingBit(offset) => {
@@ -159,7 +160,7 @@ impl Fault {
     }
 }
 
-fn bytes(from: &mut impl Read, count: usize) -> std::io::Result<Vec<u8>> {
+fn read_bytes(from: &mut impl Read, count: usize) -> std::io::Result<Vec<u8>> {
     let mut bytes = vec![0; count];
     from.read_exact(&mut bytes)?;
     Ok(bytes)

@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 use super::{aep_load, run};
 use crate::support::require;
 
-struct Reference {
+struct ReferenceRelay {
     process: Child,
     address: SocketAddr,
 }
 
-impl Reference {
+impl ReferenceRelay {
     /// Starts the reference relay on a free loopback port.
     fn start() -> Self {
         let directory = require::reference_relay();
@@ -29,7 +29,7 @@ impl Reference {
     }
 }
 
-impl Drop for Reference {
+impl Drop for ReferenceRelay {
     fn drop(&mut self) {
         let _already_exited = self.process.kill();
         let _status = self.process.wait();
@@ -39,7 +39,7 @@ impl Drop for Reference {
 #[test]
 #[ignore = "needs the reference relay"]
 fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
-    let reference = Reference::start();
+    let reference = ReferenceRelay::start();
     for (kind, scenario, delivered) in [
         ("reference", "fanout --events 100 --batch 50 --window 50", 400),
         ("reference", "resume --preload 30 --cut-every 20 --events 50 --window 5", 320),

@@ -4,11 +4,11 @@
 use std::cell::OnceCell;
 use std::time::{Duration, Instant};
 
-use super::shaping::{self, Shape};
+use super::shaping::{self, ShapingOptions};
 use super::*;
 
 fn finish(child: Child) -> (Option<i32>, Value, String) {
-    outcome(child.wait_with_output().unwrap())
+    parse_output(child.wait_with_output().unwrap())
 }
 
 /// Runs a scenario, and freezes the relay for `frozen` once `is_time` holds.
@@ -39,7 +39,7 @@ fn events_that_are_due_while_the_relay_is_frozen_are_measured_or_reported_as_not
     thread::scope(|scope| {
         for (scenario, times) in scenarios {
             scope.spawn(move || {
-                let relay = Relay::plain();
+                let relay = Relay::start_default();
                 let scenario = format!("{scenario} --rate 200 --duration 3s");
                 let is_time = || relay.metric("events_in", "") >= 20;
                 let (status, report) = with_frozen_relay(&scenario, &relay, is_time, Duration::from_secs(5));
@@ -57,7 +57,7 @@ fn events_that_are_due_while_the_relay_is_frozen_are_measured_or_reported_as_not
 
 #[test]
 fn after_a_short_freeze_all_events_are_sent_and_their_second_shows_the_delay() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let is_time = || relay.metric("events_in", "") >= 20;
     let scenario = "fanout --consumers 2 --rate 100 --duration 6s --p99 1s";
     let (status, report) = with_frozen_relay(scenario, &relay, is_time, Duration::from_secs(2));
@@ -73,7 +73,7 @@ fn after_a_short_freeze_all_events_are_sent_and_their_second_shows_the_delay() {
 
 #[test]
 fn calls_that_are_due_while_the_device_relay_is_frozen_are_reported_as_not_sent() {
-    let directory = support::scratch("frozen-devices");
+    let directory = support::scratch_path("frozen-devices");
     let relay = Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
     });
@@ -89,7 +89,7 @@ fn calls_that_are_due_while_the_device_relay_is_frozen_are_reported_as_not_sent(
 
 #[test]
 fn a_frozen_generator_does_not_blame_the_relay() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let child = start(&mut command("fanout --consumers 2 --rate 50 --duration 4s --p99 1s", relay.address()));
     wait_until("events are published", || relay.metric("events_in", "") >= 10);
     support::program::signal(child.id(), "STOP");
@@ -102,9 +102,12 @@ fn a_frozen_generator_does_not_blame_the_relay() {
 #[test]
 #[ignore = "slow"]
 fn a_distant_relay_gets_the_whole_rate_and_the_network_explains_its_latency() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     // With one request in flight, a publisher would send 5 events per second.
-    let distant = shaping::start(relay.address(), Shape { delay: Duration::from_millis(100), ..Shape::default() });
+    let distant = shaping::start(
+        relay.address(),
+        ShapingOptions { delay: Duration::from_millis(100), ..ShapingOptions::default() },
+    );
     for (publish, p99, expected) in [("http", "5s", 0), ("ws", "5s", 0), ("http", "150ms", 3)] {
         let scenario = format!("fanout --consumers 2 --rate 100 --events 200 --publish {publish} --p99 {p99}");
         let (status, report, stderr) = run(&mut command(&scenario, distant));
@@ -117,8 +120,8 @@ fn a_distant_relay_gets_the_whole_rate_and_the_network_explains_its_latency() {
 #[test]
 #[ignore = "slow"]
 fn one_publisher_behind_a_serial_proxy_is_the_limit_and_capacity_adds_more() {
-    let relay = Relay::plain();
-    let shape = Shape { delay: Duration::from_millis(50), is_serial: true, ..Shape::default() };
+    let relay = Relay::start_default();
+    let shape = ShapingOptions { delay: Duration::from_millis(50), is_serial: true, ..ShapingOptions::default() };
     let proxy = shaping::start(relay.address(), shape);
     let (status, report, stderr) = run(&mut command("fanout --consumers 1 --rate 40 --duration 1s", proxy));
     assert_eq!((status, &report["bottleneck"]), (Some(3), &"generator".into()), "{stderr}{report:#}");
@@ -146,21 +149,21 @@ fn events_that_a_relay_never_answers_count_with_their_age() {
 
 #[test]
 fn requests_that_a_closing_proxy_has_not_answered_are_sent_again() {
-    let relay = Relay::plain();
-    let shape = Shape { delay: Duration::from_millis(5), posts_max: Some(20), ..Shape::default() };
+    let relay = Relay::start_default();
+    let shape = ShapingOptions { delay: Duration::from_millis(5), posts_max: Some(20), ..ShapingOptions::default() };
     let proxy = shaping::start(relay.address(), shape);
     for pace in ["--rate 200", "--publishers 2"] {
         let (status, report, stderr) = run(&mut command(&format!("fanout --consumers 2 --events 200 {pace}"), proxy));
         assert_eq!((status, figure(&report, "delivered")), (Some(0), 400.0), "{stderr}{report:#}");
     }
-    let proxy = shaping::start(relay.address(), Shape { posts_max: Some(0), ..shape });
+    let proxy = shaping::start(relay.address(), ShapingOptions { posts_max: Some(0), ..shape });
     let (status, _, stderr) = run(&mut command("ingest --events 1", proxy));
     assert!(status == Some(2) && stderr.contains("ended a connection used for publishing"), "{stderr}");
 }
 
 #[test]
 fn every_scenario_with_latencies_has_a_threshold_and_results_for_each_second() {
-    let directory = support::scratch("thresholds");
+    let directory = support::scratch_path("thresholds");
     let relay = Relay::start(|options| {
         options.env("AEP_SESSIONS", "on").env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
     });

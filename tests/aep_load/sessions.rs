@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::proxy::{self, Fault};
 use super::support::Relay;
-use super::{aep_load, run, sound};
+use super::{aep_load, run, run_expecting_pass};
 
 /// A relay with the session transport, and the directory it keeps events in.
 struct Server {
@@ -17,7 +17,7 @@ struct Server {
 
 impl Server {
     fn start(name: &str) -> Self {
-        let directory = crate::support::scratch(&format!("load-{name}"));
+        let directory = crate::support::scratch_path(&format!("load-{name}"));
         let relay = Relay::start(|options| {
             options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
         });
@@ -33,36 +33,36 @@ impl Drop for Server {
 }
 
 /// Those figures of a run.
-fn figures<const N: usize>(server: &Server, arguments: &str, names: [&str; N]) -> [Value; N] {
+fn run_and_read_figures<const N: usize>(server: &Server, arguments: &str, names: [&str; N]) -> [Value; N] {
     let arguments: Vec<&str> = std::iter::once("sessions").chain(arguments.split(' ')).collect();
-    let found = sound(&arguments, &server.relay);
+    let found = run_expecting_pass(&arguments, &server.relay);
     names.map(|name| found[name].clone())
 }
 
 #[test]
-fn sessions_get_what_they_subscribe_to_and_settle_what_is_tracked() {
+fn sessions_receive_subscribed_events_and_complete_tracked_deliveries() {
     let server = Server::start("sound");
     let names = ["published", "delivered", "lost"];
     let watching = "--subscribers 0 --streams 5 --publishers 2 --batch 7 --events 100 --unmatched 300";
     // Once without them, and once with them.
-    assert_eq!(figures(&server, watching, names), [200, 1000, 0].map(Value::from));
+    assert_eq!(run_and_read_figures(&server, watching, names), [200, 1000, 0].map(Value::from));
 
     let names = ["delivered", "acknowledged", "acks_lost", "redelivered", "dead_lettered", "left_pending"];
     let tracked = "--subscribers 3 --streams 2 --events 100 --batch 10 --tracked 0.5 --ack-delay 2ms";
-    assert_eq!(figures(&server, tracked, names), [600, 150, 0, 0, 0, 0].map(Value::from));
+    assert_eq!(run_and_read_figures(&server, tracked, names), [600, 150, 0, 0, 0, 0].map(Value::from));
 
     let nobody_there = "--subscribers 2 --streams 0 --events 30 --tracked 1";
-    assert_eq!(figures(&server, nobody_there, names), [0, 0, 0, 0, 0, 0].map(Value::from));
+    assert_eq!(run_and_read_figures(&server, nobody_there, names), [0, 0, 0, 0, 0, 0].map(Value::from));
 
     let lossy = "--subscribers 2 --events 60 --batch 10 --size 400 --tracked 1 --ack-loss 0.5";
     let [delivered, acknowledged, lost, redelivered, dead, left] =
-        figures(&server, lossy, names).map(|figure| figure.as_u64().unwrap());
+        run_and_read_figures(&server, lossy, names).map(|figure| figure.as_u64().unwrap());
     assert_eq!((delivered, acknowledged + dead, left), (120, 120, 0));
     assert!(dead > 0 && redelivered + dead >= lost, "{redelivered} and {dead} of {lost}");
 }
 
 #[test]
-fn every_fault_of_a_session_s_stream_is_found() {
+fn every_fault_injected_into_a_session_stream_is_detected() {
     let cases = [
         (Fault::None, None),
         (Fault::Doubled, Some("damaged")),
@@ -91,8 +91,8 @@ fn every_fault_of_a_session_s_stream_is_found() {
 }
 
 #[test]
-fn a_relay_without_sessions_is_said_so() {
-    let relay = Relay::plain();
+fn a_relay_without_the_session_transport_is_reported() {
+    let relay = Relay::start_default();
     let (status, report, stderr) = run(&mut aep_load(&["sessions"], relay.address(), "aep"));
     assert_eq!((status, report), (Some(2), json!(null)));
     assert!(stderr.contains("start the relay with --sessions"), "{stderr}");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::support::proxy::{Client, Proxy, read_http_request};
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Shape {
+pub(crate) struct ShapingOptions {
     /// The delay in each direction.
     pub(crate) delay: Duration,
     /// The time that each POST occupies the whole server.
@@ -23,12 +23,12 @@ pub(crate) struct Shape {
 }
 
 /// Starts a proxy that ends with the process.
-pub(crate) fn start(relay: SocketAddr, shape: Shape) -> SocketAddr {
+pub(crate) fn start(relay: SocketAddr, shape: ShapingOptions) -> SocketAddr {
     let busy_until = Mutex::new(Instant::now());
     Proxy::with_handler(move |client| serve(client, relay, shape, &busy_until)).detach()
 }
 
-fn serve(client: Client, relay: SocketAddr, shape: Shape, busy_until: &Mutex<Instant>) -> io::Result<()> {
+fn serve(client: Client, relay: SocketAddr, shape: ShapingOptions, busy_until: &Mutex<Instant>) -> io::Result<()> {
     let (to_server, to_client) = client.connect(relay)?;
     let mut to_server = to_server.with_latency(shape.delay);
     thread::spawn(move || to_client.with_latency(shape.delay).forward());

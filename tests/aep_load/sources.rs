@@ -21,7 +21,7 @@ fn recording_proxy(relay: SocketAddr) -> (SocketAddr, Receiver<String>) {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "only Linux has all of 127.0.0.0/8 on its loopback interface")]
 fn connections_are_spread_evenly_over_the_source_addresses() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let (proxy, clients) = recording_proxy(relay.address());
     let arguments = "fanout --consumers 30 --binding mix --publishers 3 --events 6 \
                      --source 127.0.0.2,127.0.0.3 --source 127.0.0.4";
@@ -36,7 +36,7 @@ fn connections_are_spread_evenly_over_the_source_addresses() {
 
 #[test]
 fn an_unusable_source_address_is_reported_before_the_run() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     // 192.0.2.1 is reserved for documentation, so binding to it fails and nothing is sent.
     for (source, error) in [
         ("127.0.0.1,192.0.2.1", "--source 192.0.2.1: cannot bind to this address"),

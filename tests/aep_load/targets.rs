@@ -2,12 +2,12 @@
 
 use std::net::ToSocketAddrs;
 
-use super::shaping::{self, Shape};
+use super::shaping::{self, ShapingOptions};
 use super::*;
 
 const FANOUT: &str = "fanout --consumers 4 --binding mix --events 20";
 
-fn against(url: &str, scenario: &str) -> (Option<i32>, Value, String) {
+fn run_against_url(url: &str, scenario: &str) -> (Option<i32>, Value, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
     command.args(scenario.split(' ')).args(["--target", url, "--json", "--patience", "20s"]);
     run(command.env_remove("AEP_TOKEN"))
@@ -15,11 +15,12 @@ fn against(url: &str, scenario: &str) -> (Option<i32>, Value, String) {
 
 #[test]
 fn a_relay_is_reached_under_a_proxys_path() {
-    let relay = Relay::plain();
-    let proxy = shaping::start(relay.address(), Shape { base_path: "/team/relay", ..Shape::default() });
+    let relay = Relay::start_default();
+    let proxy =
+        shaping::start(relay.address(), ShapingOptions { base_path: "/team/relay", ..ShapingOptions::default() });
     for (path, publish) in [("/team/relay", "http"), ("/team/relay/", "ws"), ("/team/relay/stream", "http")] {
         let (status, report, stderr) =
-            against(&format!("http://{proxy}{path}"), &format!("{FANOUT} --publish {publish}"));
+            run_against_url(&format!("http://{proxy}{path}"), &format!("{FANOUT} --publish {publish}"));
         assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &80.into()), "{path}: {stderr}");
     }
 }
@@ -31,21 +32,21 @@ fn localhost_reaches_a_relay_on_any_of_its_addresses() {
         let relay = Relay::start(|options| {
             options.env("AEP_HOST", address.ip());
         });
-        let (status, _, stderr) = against(&format!("localhost:{}", relay.address().port()), FANOUT);
+        let (status, _, stderr) = run_against_url(&format!("localhost:{}", relay.address().port()), FANOUT);
         assert_eq!(status, Some(0), "{address}: {stderr}");
     }
 }
 
 /// Writes a trace with one event in each of `sessions` sessions.
-fn trace(sessions: u32) -> String {
-    let path = support::scratch("trace.jsonl");
+fn write_trace(sessions: u32) -> String {
+    let path = support::scratch_path("trace.jsonl");
     let events: Vec<String> = (0..sessions).map(|number| event(&format!("session-{number}"), 1).build()).collect();
     std::fs::write(&path, events.join("\n")).unwrap();
     path.display().to_string()
 }
 
 #[test]
-fn a_token_for_one_session_prefix_works_with_that_prefix_and_says_so_without_it() {
+fn a_prefix_scoped_token_works_with_the_prefix_and_gets_a_hint_without_it() {
     const TOKEN: &str = "a-token-for-the-payments-team-only";
     let directory = support::scratch_directory("prefix");
     std::fs::write(directory.join("token"), TOKEN).unwrap();
@@ -59,7 +60,7 @@ fn a_token_for_one_session_prefix_works_with_that_prefix_and_says_so_without_it(
     for scenario in [
         FANOUT,
         &format!("{FANOUT} --publish ws --filter one --cursor"),
-        &format!("{FANOUT} --trace {}", trace(2)),
+        &format!("{FANOUT} --trace {}", write_trace(2)),
         "resume --consumers 2 --binding mix --events 40 --cut-every 10",
     ] {
         let (status, report, stderr) = load(&format!("{scenario} --session-prefix pay/"));
@@ -73,8 +74,8 @@ fn a_token_for_one_session_prefix_works_with_that_prefix_and_says_so_without_it(
 
 #[test]
 fn another_generator_does_not_change_the_bytes_per_delivery() {
-    let relay = Relay::plain();
-    let scenarios = [String::new(), format!("--trace {}", trace(2)), format!("--trace {}", trace(100))];
+    let relay = Relay::start_default();
+    let scenarios = [String::new(), format!("--trace {}", write_trace(2)), format!("--trace {}", write_trace(100))];
     let measure = |events: &String| {
         let scenario = format!("fanout --consumers 4 --binding mix --rate 200 --events 200 {events}");
         let (status, report, stderr) = run(&mut command(&scenario, relay.address()));
@@ -96,16 +97,16 @@ fn another_generator_does_not_change_the_bytes_per_delivery() {
 #[test]
 #[ignore = "needs libfaketime"]
 fn runs_that_start_at_the_same_time_have_different_ids() {
-    let clock = support::clock::Clock::new();
+    let clock = support::clock::FakeClock::new();
     clock.freeze();
-    let directory = support::scratch("run-ids");
+    let directory = support::scratch_path("run-ids");
     let relay = Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
     });
     // `devices` fails if an account named after its run id already exists.
     let devices = format!("devices --accounts 1 --calls 1 --duration 1s --data-dir {}", directory.display());
     for scenario in [FANOUT, FANOUT, &devices, &devices] {
-        let (status, report, stderr) = run(command(scenario, relay.address()).envs(clock.variables()));
+        let (status, report, stderr) = run(command(scenario, relay.address()).envs(clock.environment_variables()));
         // Status 3 means that the run was slow, as it may be on a busy machine.
         assert!(matches!(status, Some(0 | 3)), "{scenario}: {stderr}{report:#}");
     }

@@ -24,7 +24,7 @@ impl TraceFile {
             format!("{{ {}\n", event.to_string()[1..].replace(",\"", ", \""))
         };
         let text = (0..30).map(event).collect::<String>() + r#"{"aep":"0.1","type":"agent.started"}"#;
-        let path = crate::support::system_scratch(&format!("load-{name}.jsonl"));
+        let path = crate::support::system_scratch_path(&format!("load-{name}.jsonl"));
         std::fs::write(&path, text).unwrap();
         Self(path)
     }
@@ -43,7 +43,7 @@ impl Drop for TraceFile {
 
 #[test]
 fn a_trace_is_replayed_at_any_scale_and_repeatedly_on_one_relay() {
-    let (relay, trace) = (Relay::plain(), TraceFile::new("scale"));
+    let (relay, trace) = (Relay::start_default(), TraceFile::new("scale"));
     for (command, delivered) in [
         ("fanout --consumers 4 --binding mix --events 100", 400),
         ("fanout --consumers 4 --binding mix --events 100 --distinct-filters --batch 7 --publish ws", 400),
@@ -58,12 +58,12 @@ fn a_trace_is_replayed_at_any_scale_and_repeatedly_on_one_relay() {
 
 #[test]
 fn recorded_timing_sends_only_the_events_that_are_due() {
-    let (relay, trace) = (Relay::plain(), TraceFile::new("timing"));
+    let (relay, trace) = (Relay::start_default(), TraceFile::new("timing"));
     // The sessions start 10 s apart.
     let slow = "fanout --consumers 1 --recorded-timing --duration 1s";
-    assert_eq!(sound(&trace.arguments(slow), &relay)["published"], 1);
+    assert_eq!(run_expecting_pass(&trace.arguments(slow), &relay)["published"], 1);
     let fast = "fanout --consumers 1 --recorded-timing --speed 1000 --events 60 --duration 1m";
-    let figures = sound(&trace.arguments(fast), &relay);
+    let figures = run_expecting_pass(&trace.arguments(fast), &relay);
     assert_eq!(figures["delivered"], 60);
     // The last event is due after 59 pauses of 10 ms, and is never sent early.
     assert!(figures["measured_s"].as_f64().unwrap() >= 0.59, "{figures:#}");
@@ -71,7 +71,7 @@ fn recorded_timing_sends_only_the_events_that_are_due() {
 
 #[test]
 fn a_trace_that_cannot_be_read_is_refused_with_its_line() {
-    let (relay, trace) = (Relay::plain(), TraceFile::new("invalid"));
+    let (relay, trace) = (Relay::start_default(), TraceFile::new("invalid"));
     std::fs::write(&trace.0, "\n{\"aep\":").unwrap();
     let (status, _, stderr) = run(&mut aep_load(&trace.arguments("fanout"), relay.address(), "aep"));
     assert!(status == Some(2) && stderr.contains("line 2: invalid JSON"), "{stderr}");
@@ -79,7 +79,7 @@ fn a_trace_that_cannot_be_read_is_refused_with_its_line() {
 
 #[test]
 fn wire_bytes_are_the_events_and_their_framing() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let arguments: Vec<_> = "fanout --consumers 3 --binding ws --events 50 --size 400 --compress".split(' ').collect();
     let (status, report, stderr) = run(&mut aep_load(&arguments, relay.address(), "aep"));
     let figures = &report["figures"];
@@ -92,10 +92,10 @@ fn wire_bytes_are_the_events_and_their_framing() {
 
 #[test]
 fn joining_consumers_are_verified_and_quiet_ones_receive_nothing() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let arguments: Vec<_> =
         "fanout --consumers 2 --binding mix --quiet 5 --joins 20 --rate 10 --duration 2s".split(' ').collect();
-    let figures = sound(&arguments, &relay);
+    let figures = run_expecting_pass(&arguments, &relay);
     let [published, joined, delivered] =
         ["published", "joined", "delivered"].map(|name| figures[name].as_u64().unwrap());
     assert!((1..=40).contains(&joined), "{figures:#}");

@@ -10,46 +10,53 @@ use serde_json::{Value, json};
 
 use crate::fixture::*;
 use crate::support::*;
-use client::{CursorStream, replayed};
+use client::{CursorStream, replay_result};
 
 /// Returns three events of the session and agent `name`.
 fn events(name: &str) -> Vec<String> {
     (1..=3).map(|seq| event(name, seq).agent(name).capture("full").data(r#"{"text":"secret"}"#).build()).collect()
 }
 
-fn reading(filter: Value) -> String {
-    granting(json!({"read": [{"filter": filter}]}))
+fn read_token(filter: Value) -> String {
+    token_with_grants(json!({"read": [{"filter": filter}]}))
 }
 
-fn open(server: &Guarded, token: &str, cursor: &str, filter: &str) -> CursorStream {
-    CursorStream::accept(server.send(token, &query("GET /stream", &[("cursor", cursor), ("filter", filter)]), &[], ""))
+fn open_cursor_stream(server: &AuthRelay, token: &str, cursor: &str, filter: &str) -> CursorStream {
+    CursorStream::accept(server.send(
+        token,
+        &path_with_query("GET /stream", &[("cursor", cursor), ("filter", filter)]),
+        &[],
+        "",
+    ))
 }
 
 /// Returns a `/history` response without its cursor.
-fn history(server: &Guarded, token: &str, query: &str) -> Value {
-    let mut page = server.ask(token, &format!("GET /history?{query}"), "").json();
+fn fetch_history(server: &AuthRelay, token: &str, query: &str) -> Value {
+    let mut page = server.request(token, &format!("GET /history?{query}"), "").json();
     page.as_object_mut().unwrap().remove("cursor").unwrap();
     page
 }
 
 #[test]
 fn another_clients_cursor_and_history_yield_only_granted_events() {
-    let server = Guarded::start(HS256);
-    let cursor = open(&server, &reading(json!({})), "now", "{}").cursor;
+    let server = AuthRelay::start(HS256);
+    let cursor = open_cursor_stream(&server, &read_token(json!({})), "now", "{}").cursor;
     let mine = events("mine");
     server.publish(&[mine.clone(), events("theirs")].concat());
     for filter in [json!({"session": "mine"}), json!({"agent": "mine"})] {
-        let token = reading(filter.clone());
-        assert_eq!(open(&server, &token, &cursor, "{}").replay(), replayed(&[], &mine));
-        let sessions = history(&server, &token, "")["sessions"].take();
+        let token = read_token(filter.clone());
+        assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), replay_result(&[], &mine));
+        let sessions = fetch_history(&server, &token, "")["sessions"].take();
         assert!(sessions[0]["events"] == 3 && !sessions.to_string().contains("theirs"), "{sessions}");
         let nothing = json!({"session": "theirs", "events": [], "next": null, "evicted": false, "last": null});
-        assert_eq!(history(&server, &token, "session=theirs&limit=1"), nothing);
-        let lowered = granting(json!({"read": [{"filter": filter, "capture": "none"}]}));
-        let replay = open(&server, &lowered, &cursor, "{}").replay().events.concat();
-        for text in
-            [replay, history(&server, &lowered, "").to_string(), history(&server, &lowered, "session=mine").to_string()]
-        {
+        assert_eq!(fetch_history(&server, &token, "session=theirs&limit=1"), nothing);
+        let lowered = token_with_grants(json!({"read": [{"filter": filter, "capture": "none"}]}));
+        let replay = open_cursor_stream(&server, &lowered, &cursor, "{}").read_replay().events.concat();
+        for text in [
+            replay,
+            fetch_history(&server, &lowered, "").to_string(),
+            fetch_history(&server, &lowered, "session=mine").to_string(),
+        ] {
             assert!(text.contains(r#""seq":3"#) && !text.contains("secret"), "{text}");
         }
     }
@@ -57,32 +64,37 @@ fn another_clients_cursor_and_history_yield_only_granted_events() {
 
 #[test]
 fn a_token_for_one_session_gets_a_short_cursor_that_resumes_with_wider_grants() {
-    let server = Guarded::with(Files::new(), HS256, |options| _ = options.env("AEP_CORES", 16));
-    let token = reading(json!({"session": "mine"}));
+    let server = AuthRelay::start_with(AuthFiles::new(), HS256, |options| _ = options.env("AEP_CORES", 16));
+    let token = read_token(json!({"session": "mine"}));
     server.publish(&events("earlier"));
-    let cursor = open(&server, &token, "now", "{}").cursor;
+    let cursor = open_cursor_stream(&server, &token, "now", "{}").cursor;
     assert_eq!(cursor.len(), 24);
     let mine = events("mine");
     let all = [mine.clone(), events("theirs")].concat();
     server.publish(&all);
-    assert_eq!(open(&server, &token, &cursor, "{}").replay(), replayed(&[], &mine));
-    assert_eq!(open(&server, &reading(json!({})), &cursor, "{}").replay(), replayed(&[], &all));
+    assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), replay_result(&[], &mine));
+    assert_eq!(
+        open_cursor_stream(&server, &read_token(json!({})), &cursor, "{}").read_replay(),
+        replay_result(&[], &all)
+    );
 }
 
 #[test]
 fn a_catch_up_yields_only_granted_events_at_their_granted_ceilings() {
-    let server =
-        Guarded::with(Files::new(), HS256, |options| _ = options.token("sesame").env("AEP_MAX_BODY", "256KiB"));
+    let server = AuthRelay::start_with(AuthFiles::new(), HS256, |options| {
+        _ = options.token("sesame").env("AEP_MAX_BODY", "256KiB")
+    });
     let grants = json!([{"filter": {"session": "mine-*"}}, {"filter": {"agent": "peer"}, "capture": "none"}]);
-    let token = granting(json!({"read": grants}));
-    let (mut stream, mut ws) = (open(&server, &token, "now", "{}"), server.socket(&token, "dashboard"));
-    stream.replay();
+    let token = token_with_grants(json!({"read": grants}));
+    let (mut stream, mut ws) =
+        (open_cursor_stream(&server, &token, "now", "{}"), server.open_websocket(&token, "dashboard"));
+    stream.read_replay();
     ws.subscribe("all", r#""cursor":"now""#);
     let (padding, mut rounds, mut rounds_behind) = ("x".repeat(50_000), 0, 0);
     while rounds_behind < 10 {
         assert!(rounds < 1000, "the consumers do not fall behind");
         let build = |name| event(name, rounds).agent(name).capture("full").data(&json!({"text": name}).to_string());
-        let padded = ["mine-a", "mine-b"].map(|name| build(name).text("pad", &padding));
+        let padded = ["mine-a", "mine-b"].map(|name| build(name).string_field("pad", &padding));
         server
             .publish(&padded.iter().chain(&["peer", "theirs"].map(build)).map(EventBuilder::build).collect::<Vec<_>>());
         rounds += 1;
@@ -99,59 +111,64 @@ fn a_catch_up_yields_only_granted_events_at_their_granted_ceilings() {
             *seq += 1;
         }
     };
-    check(&mut || stream.events(1)[0].parse().unwrap());
-    check(&mut || std::iter::repeat_with(|| ws.json()).find(|message| message["type"] != "cursor").unwrap());
+    check(&mut || stream.read_events(1)[0].parse().unwrap());
+    check(&mut || std::iter::repeat_with(|| ws.read_json()).find(|message| message["type"] != "cursor").unwrap());
 }
 
 #[test]
 fn a_gap_does_not_confirm_the_name_of_another_clients_session() {
-    let server = Guarded::with(Files::new(), &format!("buffer = 1\n{HS256}"), |_| {});
-    let token = reading(json!({"agent": "mine"}));
-    let cursor = open(&server, &token, "now", "{}").cursor;
+    let server = AuthRelay::start_with(AuthFiles::new(), &format!("buffer = 1\n{HS256}"), |_| {});
+    let token = read_token(json!({"agent": "mine"}));
+    let cursor = open_cursor_stream(&server, &token, "now", "{}").cursor;
     // Every core evicts something.
     let names: Vec<String> = (0..40).map(|index| format!("theirs{index}")).collect();
     server.publish(&names.iter().flat_map(|name| events(name)).collect::<Vec<_>>());
-    let guess = |name: &str| open(&server, &token, &cursor, &json!({"session": name}).to_string()).replay();
+    let guess =
+        |name: &str| open_cursor_stream(&server, &token, &cursor, &json!({"session": name}).to_string()).read_replay();
     assert_eq!(guess("theirs0"), guess("unused"));
-    assert_eq!(open(&server, &reading(json!({"session": "mine"})), &cursor, "{}").replay(), replayed(&[], &[]));
+    assert_eq!(
+        open_cursor_stream(&server, &read_token(json!({"session": "mine"})), &cursor, "{}").read_replay(),
+        replay_result(&[], &[])
+    );
 }
 
 #[test]
 fn a_token_limited_by_agent_is_told_that_its_own_session_was_evicted() {
-    let server = Guarded::start(&format!("max-sessions = 1\nmax-from = 3\n{HS256}"));
-    let token = reading(json!({"agent": "mine"}));
-    let cursor = open(&server, &token, "now", "{}").cursor;
+    let server = AuthRelay::start(&format!("max-sessions = 1\nmax-from = 3\n{HS256}"));
+    let token = read_token(json!({"agent": "mine"}));
+    let cursor = open_cursor_stream(&server, &token, "now", "{}").cursor;
     ["mine", "theirs", "last"].iter().for_each(|name| server.publish(&events(name)));
     let from = r#"[{"session":"theirs","seq":1},{"session":"mine","seq":1},{"session":"unused","seq":1}]"#;
     assert_eq!(server.replay(&token, from), ["replay-exhausted mine 0:4"]);
-    assert_eq!(open(&server, &token, &cursor, "{}").replay(), replayed(&["evicted"], &[]));
+    assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), replay_result(&["evicted"], &[]));
     assert_eq!(
-        ["mine", "theirs"].map(|name| history(&server, &token, &format!("session={name}"))["evicted"] == true),
+        ["mine", "theirs"].map(|name| fetch_history(&server, &token, &format!("session={name}"))["evicted"] == true),
         [true, false]
     );
 }
 
 #[test]
 fn a_publish_only_token_reads_only_the_last_position_of_its_own_sessions() {
-    let server = Guarded::start(HS256);
+    let server = AuthRelay::start(HS256);
     server.publish(&[events("mine"), events("theirs")].concat());
     for filter in [json!({"session": "mine"}), json!({"agent": "mine"}), json!({"agent": "mine", "type": "run.*"})] {
-        let token = granting(json!({"publish": [filter]}));
-        assert_eq!(history(&server, &token, "session=mine&limit=0")["last"], json!({"epoch": 0, "seq": 3}));
-        assert_eq!(history(&server, &token, "session=theirs&limit=0")["last"], json!(null));
+        let token = token_with_grants(json!({"publish": [filter]}));
+        assert_eq!(fetch_history(&server, &token, "session=mine&limit=0")["last"], json!({"epoch": 0, "seq": 3}));
+        assert_eq!(fetch_history(&server, &token, "session=theirs&limit=0")["last"], json!(null));
         for line in ["GET /history", "GET /history?limit=0", "GET /history?session=mine"] {
-            assert_eq!(server.status(&token, line), 403, "{line}");
+            assert_eq!(server.request_status(&token, line), 403, "{line}");
         }
     }
-    assert_eq!(server.status("", "GET /history"), 401);
+    assert_eq!(server.request_status("", "GET /history"), 401);
 }
 
 #[test]
 fn a_cursor_stream_over_the_connection_limit_is_told_to_retry_with_status_200() {
-    let server = Guarded::with(Files::new(), HS256, |options| _ = options.env("AEP_PRINCIPAL_CONNECTIONS", 1));
-    let token = reading(json!({}));
-    let _occupant = open(&server, &token, "now", "{}");
-    let response = server.ask(&token, "GET /stream?cursor=now", "");
+    let server =
+        AuthRelay::start_with(AuthFiles::new(), HS256, |options| _ = options.env("AEP_PRINCIPAL_CONNECTIONS", 1));
+    let token = read_token(json!({}));
+    let _occupant = open_cursor_stream(&server, &token, "now", "{}");
+    let response = server.request(&token, "GET /stream?cursor=now", "");
     assert!(response.status == 200 && response.text().contains("event: closing\ndata: {\"reason\":\"busy\""));
-    assert_eq!(server.status(&token, "GET /stream"), 429);
+    assert_eq!(server.request_status(&token, "GET /stream"), 429);
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cursors::client::{CursorStream, Received};
+use crate::cursors::client::{CursorMessage, CursorStream};
 use crate::fixture::*;
 use crate::support::*;
 
@@ -11,30 +11,31 @@ const LIGHT: &str = "secret-two";
 
 /// Returns a configuration with JWTs, the tokens `one` and `two`, and the admin listener.
 fn config(settings: &str) -> String {
-    let tokens = ["one", "two"].map(|name| named(name, "publish = true\nread = true\ninspect = true")).concat();
+    let tokens =
+        ["one", "two"].map(|name| named_token_config(name, "publish = true\nread = true\ninspect = true")).concat();
     format!("admin = '127.0.0.1:0'\n{settings}\n{tokens}{HS256}")
 }
 
-fn start(settings: &str, cores: usize) -> Guarded {
-    Guarded::with(Files::new(), &config(settings), |options| _ = options.env("AEP_CORES", cores))
+fn start(settings: &str, cores: usize) -> AuthRelay {
+    AuthRelay::start_with(AuthFiles::new(), &config(settings), |options| _ = options.env("AEP_CORES", cores))
 }
 
-fn restart(mut server: Guarded, settings: &str) -> Guarded {
-    assert!(server.relay.term().success());
-    Guarded::with(server.files, &config(settings), |options| _ = options.env("AEP_CORES", 3))
+fn restart(mut server: AuthRelay, settings: &str) -> AuthRelay {
+    assert!(server.relay.terminate().success());
+    AuthRelay::start_with(server.files, &config(settings), |options| _ = options.env("AEP_CORES", 3))
 }
 
-fn user(name: &str) -> String {
-    signed(json!({"sub": name, "aep": {"publish": true, "read": true}}))
+fn user_token(name: &str) -> String {
+    signed_token(json!({"sub": name, "aep": {"publish": true, "read": true}}))
 }
 
 #[track_caller]
-fn post(server: &Guarded, token: &str, events: &[String]) {
-    let response = server.ask(token, "POST /events", &events.join("\n"));
+fn post(server: &AuthRelay, token: &str, events: &[String]) {
+    let response = server.request(token, "POST /events", &events.join("\n"));
     assert_eq!(response.status, 202, "{}", response.text());
 }
 
-fn ask_question(server: &Guarded, token: &str) -> String {
+fn ask_question(server: &AuthRelay, token: &str) -> String {
     let question = event("question", 1).kind("attention.requested").build();
     post(server, token, std::slice::from_ref(&question));
     question
@@ -45,33 +46,33 @@ fn new_sessions(numbers: std::ops::Range<usize>) -> Vec<String> {
 }
 
 /// Publishes events of 100 kB to `sessions` sessions in turn.
-fn post_large(server: &Guarded, token: &str, seqs: std::ops::Range<u64>, sessions: u64) {
+fn post_large(server: &AuthRelay, token: &str, seqs: std::ops::Range<u64>, sessions: u64) {
     let data = json!({"text": "x".repeat(100_000)}).to_string();
     seqs.for_each(|seq| post(server, token, &[event(&format!("big{}", seq % sessions), seq).data(&data).build()]));
 }
 
-fn replay(server: &Guarded, session: &str) -> Vec<String> {
+fn replay(server: &AuthRelay, session: &str) -> Vec<String> {
     server.replay(LIGHT, &json!([{"session": session}]).to_string())
 }
 
 #[track_caller]
-fn expect_gap(server: &Guarded, session: &str, seq: u64) {
+fn expect_gap(server: &AuthRelay, session: &str, seq: u64) {
     let replayed = server.replay(LIGHT, &json!([{"session": session, "epoch": 0, "seq": seq}]).to_string());
     assert!(replayed.first().is_some_and(|first| first.contains("replay-exhausted")), "{session} has no notice");
 }
 
-fn admin(server: &Guarded, target: &str) -> Response {
-    let mut http = Http::to(server.relay.admin_address());
+fn admin_get(server: &AuthRelay, target: &str) -> Response {
+    let mut http = Http::connect_to(server.relay.admin_address());
     http.send(format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
-    http.response()
+    http.read_response()
 }
 
-fn heaviest(server: &Guarded, sort: &str) -> Value {
-    admin(server, &format!("/principals?sort={sort}&limit=1")).json()["principals"][0].clone()
+fn heaviest_principal(server: &AuthRelay, sort: &str) -> Value {
+    admin_get(server, &format!("/principals?sort={sort}&limit=1")).json()["principals"][0].clone()
 }
 
 #[track_caller]
-fn expect_logged(server: &Guarded, text: &str, principal: &str) {
+fn expect_logged(server: &AuthRelay, text: &str, principal: &str) {
     let is_logged = || server.relay.stderr().lines().any(|line| line.contains(text) && line.contains(principal));
     wait_until("the principal is logged", is_logged);
     assert!(!server.relay.stderr().contains(HEAVY));
@@ -86,7 +87,7 @@ fn many_sessions_of_one_token_do_not_evict_the_question_of_another() {
         assert_eq!(replay(&server, "question"), [question]);
         assert_eq!([replay(&server, "s20").len(), replay(&server, "s21").len()], [0, 1]);
         expect_gap(&server, "s20", 0);
-        let listed = heaviest(&server, "sessions");
+        let listed = heaviest_principal(&server, "sessions");
         let counts = ["principal", "events", "sessions", "evictions"].map(|member| listed[member].clone());
         assert_eq!(counts, [json!("token:one"), json!(520), json!(499), json!(21)]);
         expect_logged(&server, "AEP_MAX_SESSIONS is reached", "token:one");
@@ -95,28 +96,29 @@ fn many_sessions_of_one_token_do_not_evict_the_question_of_another() {
 
 #[test]
 fn a_jwt_subject_is_protected_from_a_throttled_websocket_and_from_the_main_token() {
-    let server = Guarded::with(Files::new(), &config("max-sessions = 10\nprincipal-rate = 20"), |options| {
-        options.token("main");
-    });
-    let question = ask_question(&server, &user("ann"));
-    let mut ws = server.socket(&user("bob"), "a");
-    new_sessions(0..35).iter().for_each(|event| ws.text(event));
-    ws.sync();
+    let server =
+        AuthRelay::start_with(AuthFiles::new(), &config("max-sessions = 10\nprincipal-rate = 20"), |options| {
+            options.token("main");
+        });
+    let question = ask_question(&server, &user_token("ann"));
+    let mut ws = server.open_websocket(&user_token("bob"), "a");
+    new_sessions(0..35).iter().for_each(|event| ws.send_text(event));
+    ws.sync_with_ping();
     assert_eq!(replay(&server, "question"), std::slice::from_ref(&question));
-    assert_eq!(heaviest(&server, "sessions")["sessions"], 9);
+    assert_eq!(heaviest_principal(&server, "sessions")["sessions"], 9);
     post(&server, "main", &new_sessions(100..200));
     assert_eq!(replay(&server, "question"), [question]);
 }
 
 /// Gives each of `count` sessions the events of `kinds`.
-fn sessions_with(prefix: &str, count: usize, kinds: &[&str]) -> Vec<String> {
+fn session_events(prefix: &str, count: usize, kinds: &[&str]) -> Vec<String> {
     let session =
         |number| (1..).zip(kinds).map(move |(seq, kind)| event(&format!("{prefix}-{number}"), seq).kind(kind).build());
     (0..count).flat_map(session).collect()
 }
 
 /// Counts the retained sessions whose names begin with `prefix`.
-fn retained(server: &Guarded, prefix: &str) -> usize {
+fn count_retained_sessions(server: &AuthRelay, prefix: &str) -> usize {
     let events = server.replay(LIGHT, "all").into_iter().filter_map(|text| serde_json::from_str::<Value>(&text).ok());
     events.filter(|event| event["seq"] == 1 && event["session"].as_str().unwrap().starts_with(prefix)).count()
 }
@@ -130,21 +132,21 @@ fn connected_agents_keep_their_questions_beside_the_ended_sessions_of_fifty_toke
     let settings = "snapshot = 'DIR/snapshot'";
     let server = start(settings, 1);
     for team in (0..50).map(|team| format!("team{team}")) {
-        post(&server, &user(&team), &sessions_with(&team, 10, ENDED));
+        post(&server, &user_token(&team), &session_events(&team, 10, ENDED));
     }
     let server = restart(server, settings);
     let ask = |question| {
-        let mut agent = server.socket(HEAVY, "a");
-        agent.text(question);
-        agent.sync();
+        let mut agent = server.open_websocket(HEAVY, "a");
+        agent.send_text(question);
+        agent.sync_with_ping();
         agent
     };
-    let _agents: Vec<_> = sessions_with("agent", 30, &ASKING[..1]).iter().map(ask).collect();
-    assert_eq!([retained(&server, "agent"), retained(&server, "team")], [30, 470]);
+    let _agents: Vec<_> = session_events("agent", 30, &ASKING[..1]).iter().map(ask).collect();
+    assert_eq!([count_retained_sessions(&server, "agent"), count_retained_sessions(&server, "team")], [30, 470]);
 }
 
 #[test]
-fn older_sessions_yield_to_the_heaviest_token_only_if_they_matter_less() {
+fn older_sessions_are_evicted_for_the_heaviest_token_only_if_lower_in_priority() {
     let cases = [
         (ENDED, ASKING, 30),
         (ENDED, OPEN, 30),
@@ -158,19 +160,19 @@ fn older_sessions_yield_to_the_heaviest_token_only_if_they_matter_less() {
     for (older, newer, expected) in cases {
         let server = start("max-sessions = 40", 4);
         for team in (0..9).map(|team| format!("team{team}")) {
-            post(&server, &user(&team), &sessions_with(&team, 4, older));
+            post(&server, &user_token(&team), &session_events(&team, 4, older));
         }
-        sessions_with("agent", 36, newer).chunks(newer.len()).for_each(|session| post(&server, HEAVY, session));
-        assert_eq!(retained(&server, "agent"), expected, "{newer:?} after {older:?}");
+        session_events("agent", 36, newer).chunks(newer.len()).for_each(|session| post(&server, HEAVY, session));
+        assert_eq!(count_retained_sessions(&server, "agent"), expected, "{newer:?} after {older:?}");
     }
 }
 
 #[test]
-fn ended_sessions_yield_their_bytes_to_a_session_with_a_question() {
+fn byte_limit_evicts_ended_sessions_before_a_session_with_a_question() {
     let server = start("max-body = '256KiB'\nbuffer-bytes = '4MiB'", 4);
     let data = json!({"text": "x".repeat(100_000)}).to_string();
     for team in (0..40).map(|team| format!("team{team}")) {
-        post(&server, &user(&team), &[event(&team, 1).kind("session.ended").data(&data).build()]);
+        post(&server, &user_token(&team), &[event(&team, 1).kind("session.ended").data(&data).build()]);
     }
     let question = ask_question(&server, HEAVY);
     post_large(&server, HEAVY, 1..16, 1);
@@ -184,7 +186,7 @@ fn a_lone_token_uses_all_sessions_and_loses_the_least_recently_written() {
     post(&server, HEAVY, &new_sessions(0..50));
     post(&server, HEAVY, &[event("s0", 2).build(), event("s50", 1).build()]);
     assert_eq!(["s0", "s1", "s2"].map(|session| replay(&server, session).len()), [2, 0, 1]);
-    assert_eq!(heaviest(&server, "sessions")["sessions"], 50);
+    assert_eq!(heaviest_principal(&server, "sessions")["sessions"], 50);
 }
 
 #[test]
@@ -195,7 +197,7 @@ fn large_events_of_one_token_do_not_evict_the_question_of_another_from_memory() 
         post_large(&server, HEAVY, 1..100, sessions);
         assert_eq!(replay(&server, "question"), [question]);
         expect_gap(&server, "big0", 0);
-        assert!(heaviest(&server, "buffer_bytes")["buffer_bytes"].as_u64().unwrap() > 2 << 20);
+        assert!(heaviest_principal(&server, "buffer_bytes")["buffer_bytes"].as_u64().unwrap() > 2 << 20);
         expect_logged(&server, "AEP_BUFFER_BYTES is reached", "token:one");
     }
 }
@@ -204,7 +206,7 @@ fn large_events_of_one_token_do_not_evict_the_question_of_another_from_memory() 
 fn a_snapshot_keeps_each_sessions_principal() {
     let settings = "snapshot = 'DIR/snapshot'\nmax-sessions = 20";
     let server = start(settings, 2);
-    let question = ask_question(&server, &user("ann"));
+    let question = ask_question(&server, &user_token("ann"));
     post(&server, HEAVY, &new_sessions(0..19));
     let server = restart(server, &settings.replace("20", "10"));
     post(&server, HEAVY, &new_sessions(19..60));
@@ -214,12 +216,12 @@ fn a_snapshot_keeps_each_sessions_principal() {
 #[test]
 fn tokens_that_a_reload_adds_share_the_capacity_with_earlier_sessions() {
     let settings = "max-sessions = 20";
-    let server = Guarded::with(Files::new(), &format!("admin = '127.0.0.1:0'\n{settings}"), |options| {
+    let server = AuthRelay::start_with(AuthFiles::new(), &format!("admin = '127.0.0.1:0'\n{settings}"), |options| {
         options.token("main");
     });
     post(&server, "main", &new_sessions(0..20));
     server.reload(&config(settings));
-    wait_until("the sessions are counted", || heaviest(&server, "sessions")["sessions"] == 20);
+    wait_until("the sessions are counted", || heaviest_principal(&server, "sessions")["sessions"] == 20);
     let question = ask_question(&server, LIGHT);
     post(&server, "main", &new_sessions(20..60));
     assert_eq!(replay(&server, "question"), [question]);
@@ -231,7 +233,7 @@ fn large_events_of_one_token_do_not_remove_the_question_of_another_from_disk() {
     let settings = "history = true\nhistory-bytes = '4MiB'";
     let server = start(settings, 2);
     let question = ask_question(&server, LIGHT);
-    let cursor = server.ask(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    let cursor = server.request(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
     post_large(&server, HEAVY, 1..100, 1);
     expect_logged(&server, "AEP_HISTORY_BYTES", "token:one");
     let server = restart(server, settings);
@@ -242,63 +244,67 @@ fn large_events_of_one_token_do_not_remove_the_question_of_another_from_disk() {
     assert!((20..42).contains(&replay(&server, "big0").len()), "the heavy token should have the rest of the space");
     assert!(server.files.0.join("data/history.db").metadata().unwrap().len() < 4 << 20);
     let has_gap = |filter: &str| {
-        let target = query("GET /stream", &[("cursor", &cursor), ("filter", filter)]);
-        !CursorStream::accept(server.send(LIGHT, &target, &[], "")).replay().gaps.is_empty()
+        let target = path_with_query("GET /stream", &[("cursor", &cursor), ("filter", filter)]);
+        !CursorStream::accept(server.send(LIGHT, &target, &[], "")).read_replay().gaps.is_empty()
     };
     assert_eq!(["{}", r#"{"session":"big0"}"#, r#"{"session":"question"}"#].map(has_gap), [true, true, false]);
-    wait_until("the stored bytes are listed", || heaviest(&server, "history_bytes")["principal"] == "token:one");
+    wait_until("the stored bytes are listed", || {
+        heaviest_principal(&server, "history_bytes")["principal"] == "token:one"
+    });
 }
 
 #[test]
-fn a_replay_that_the_heavy_tokens_removal_overtakes_gets_a_gap() {
+fn replay_gets_a_gap_when_eviction_of_the_heavy_token_overtakes_it() {
     // With one buffered event, the replay reads from disk.
     let server = start("history = true\nhistory-bytes = '16MiB'\nbuffer = 1", 2);
     ask_question(&server, LIGHT);
     post_large(&server, HEAVY, 1..110, 1);
-    let mut http = Http::connect_narrow(&server.relay);
+    let mut http = Http::connect_with_small_buffer(&server.relay);
     http.send(request("GET", "/stream?cursor=start", &[("Authorization", &format!("Bearer {LIGHT}"))], b""));
     let mut stream = CursorStream::accept(http);
-    stream.events(2);
+    stream.read_events(2);
     post_large(&server, HEAVY, 110..260, 1);
     for seq in 2.. {
-        match std::iter::from_fn(|| stream.message()).find(|message| *message != Received::Cursor).unwrap() {
-            Received::Event(event) => assert!(event.contains(&format!("\"seq\":{seq},")), "{seq} is missing silently"),
-            other => return assert_eq!(other, Received::Notice("gap".into(), json!({"reason": "evicted"}))),
+        match std::iter::from_fn(|| stream.next_message()).find(|message| *message != CursorMessage::Cursor).unwrap() {
+            CursorMessage::Event(event) => {
+                assert!(event.contains(&format!("\"seq\":{seq},")), "{seq} is missing silently")
+            }
+            other => return assert_eq!(other, CursorMessage::Notice("gap".into(), json!({"reason": "evicted"}))),
         }
     }
 }
 
 #[test]
-fn a_cursor_gets_a_gap_for_the_heavy_tokens_loss_before_a_restart() {
+fn cursor_gets_a_gap_for_heavy_token_events_evicted_before_a_restart() {
     let server = start("history = true\nhistory-bytes = '4MiB'", 2);
     ask_question(&server, LIGHT);
-    let cursor = server.ask(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    let cursor = server.request(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
     post_large(&server, HEAVY, 1..60, 1);
     // The first restart may still finish a removal. With the higher limit, the second removes nothing.
     let settings = "history = true\nhistory-bytes = '64MiB'";
     let server = restart(restart(server, settings), settings);
-    let target = query("GET /stream", &[("cursor", &cursor)]);
-    assert_eq!(CursorStream::accept(server.send(LIGHT, &target, &[], "")).replay().gaps.len(), 1);
+    let target = path_with_query("GET /stream", &[("cursor", &cursor)]);
+    assert_eq!(CursorStream::accept(server.send(LIGHT, &target, &[], "")).read_replay().gaps.len(), 1);
 }
 
 #[test]
 fn a_replay_that_began_with_a_gap_gets_another_when_a_removal_overtakes_it() {
     let server = start("history = true\nhistory-bytes = '16MiB'\nbuffer = 1", 2);
     ask_question(&server, LIGHT);
-    let cursor = server.ask(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    let cursor = server.request(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
     post_large(&server, HEAVY, 1..170, 1);
-    let (target, bearer) = (query("/stream", &[("cursor", &cursor)]), format!("Bearer {LIGHT}"));
-    let mut http = Http::connect_narrow(&server.relay);
+    let (target, bearer) = (path_with_query("/stream", &[("cursor", &cursor)]), format!("Bearer {LIGHT}"));
+    let mut http = Http::connect_with_small_buffer(&server.relay);
     http.send(request("GET", &target, &[("Authorization", &bearer)], b""));
     let mut stream = CursorStream::accept(http);
     let mut next_event = || {
         let mut has_gap = false;
         loop {
-            match stream.message().unwrap() {
-                Received::Event(event) => {
+            match stream.next_message().unwrap() {
+                CursorMessage::Event(event) => {
                     return (has_gap, serde_json::from_str::<Value>(&event).unwrap()["seq"].as_u64().unwrap());
                 }
-                other => has_gap |= matches!(other, Received::Notice(name, _) if name == "gap"),
+                other => has_gap |= matches!(other, CursorMessage::Notice(name, _) if name == "gap"),
             }
         }
     };
@@ -315,8 +321,8 @@ fn a_refusal_names_the_rate_that_was_exceeded() {
         [("principal-rate", "AEP_PRINCIPAL_RATE"), ("principal-byte-rate", "AEP_PRINCIPAL_BYTE_RATE")]
     {
         let server = start(&format!("{setting} = 1"), 1);
-        post(&server, HEAVY, &numbered("t", 1..600));
-        let refusal = server.ask(HEAVY, "POST /events", &event("s", 1).build()).text();
+        post(&server, HEAVY, &numbered_events("t", 1..600));
+        let refusal = server.request(HEAVY, "POST /events", &event("s", 1).build()).text();
         assert!(refusal.contains(name), "{refusal}");
     }
 }
@@ -324,20 +330,20 @@ fn a_refusal_names_the_rate_that_was_exceeded() {
 #[test]
 fn a_reload_changes_the_rates_of_open_connections() {
     let server = start("", 2);
-    let mut ws = server.socket(&user("ann"), "a");
+    let mut ws = server.open_websocket(&user_token("ann"), "a");
     let limit = |rates: &str| server.reload(&format!("{}[[auth.limit]]\nprincipal = 'jwt:ann'\n{rates}", config("")));
-    let status = |token: &str| server.ask(token, "POST /events", &event("s", 1).build()).status;
+    let status = |token: &str| server.request(token, "POST /events", &event("s", 1).build()).status;
     limit("byte-rate = 1");
     // The first event uses up the rate for minutes, so the second waits.
-    numbered("s", 1..3).iter().for_each(|event| ws.text(event));
-    wait_until("the WebSocket is throttled", || heaviest(&server, "rate_limited")["rate_limited"] == 1);
-    assert_eq!([status(&user("ann")), status(&user("bob"))], [429, 202]);
+    numbered_events("s", 1..3).iter().for_each(|event| ws.send_text(event));
+    wait_until("the WebSocket is throttled", || heaviest_principal(&server, "rate_limited")["rate_limited"] == 1);
+    assert_eq!([status(&user_token("ann")), status(&user_token("bob"))], [429, 202]);
     expect_logged(&server, "rate limit", "jwt:ann");
     limit("rate = 1000\nbyte-rate = '1MiB'");
-    ws.sync();
-    assert_eq!(status(&user("ann")), 202);
+    ws.sync_with_ping();
+    assert_eq!(status(&user_token("ann")), 202);
     server.reload(&config("principal-rate = 1"));
-    post(&server, HEAVY, &numbered("t", 1..600));
+    post(&server, HEAVY, &numbered_events("t", 1..600));
     assert_eq!(status(HEAVY), 429);
     server.reload(&config("principal-byte-rate = 1"));
     assert_eq!([status(HEAVY), status(HEAVY)], [202, 429]);
@@ -346,35 +352,37 @@ fn a_reload_changes_the_rates_of_open_connections() {
 #[test]
 fn metrics_name_at_most_ten_principals_and_escape_their_names() {
     let server = start("", 2);
-    (0..30).for_each(|number| post(&server, &user(&format!("u{number}")), &new_sessions(number..number + 1)));
-    post(&server, &user(r#"a"}\b"#), &new_sessions(100..103));
-    let metrics = server.ask(HEAVY, "GET /metrics", "").text();
+    (0..30).for_each(|number| post(&server, &user_token(&format!("u{number}")), &new_sessions(number..number + 1)));
+    post(&server, &user_token(r#"a"}\b"#), &new_sessions(100..103));
+    let metrics = server.request(HEAVY, "GET /metrics", "").text();
     let series: Vec<_> = metrics.lines().filter(|line| line.starts_with("aep_relay_principal_sessions")).collect();
     assert_eq!((series.len(), series[0]), (10, r#"aep_relay_principal_sessions{principal="jwt:a\"}\\b"} 3"#));
-    assert_eq!(heaviest(&server, "bytes")["principal"], r#"jwt:a"}\b"#);
-    assert_eq!(admin(&server, "/principals?q=u2").json()["principals"].as_array().unwrap().len(), 11);
-    assert_eq!(admin(&server, "/principals?sort=size").status, 400);
+    assert_eq!(heaviest_principal(&server, "bytes")["principal"], r#"jwt:a"}\b"#);
+    assert_eq!(admin_get(&server, "/principals?q=u2").json()["principals"].as_array().unwrap().len(), 11);
+    assert_eq!(admin_get(&server, "/principals?sort=size").status, 400);
 }
 
 #[test]
 fn connections_are_listed_by_principal_and_a_reload_limits_them() {
     let server = start("", 4);
-    let mut leaked: Vec<_> = (0..3).map(|_| server.stream(HEAVY, &[])).collect();
-    let _agent = server.socket(LIGHT, "a");
-    let listed = heaviest(&server, "connections");
+    let mut leaked: Vec<_> = (0..3).map(|_| server.open_stream(HEAVY, &[])).collect();
+    let _agent = server.open_websocket(LIGHT, "a");
+    let listed = heaviest_principal(&server, "connections");
     assert_eq!((&listed["principal"], &listed["connections"]), (&json!("token:one"), &json!(3)));
-    let metrics = server.ask(HEAVY, "GET /metrics", "").text();
+    let metrics = server.request(HEAVY, "GET /metrics", "").text();
     assert!(metrics.contains(r#"aep_relay_principal_connections{principal="token:two"} 1"#));
 
     server.reload(&config("principal-connections = 2"));
-    assert_eq!([HEAVY, LIGHT].map(|token| server.status(token, "GET /stream")), [429, 200]);
+    assert_eq!([HEAVY, LIGHT].map(|token| server.request_status(token, "GET /stream")), [429, 200]);
     let question = ask_question(&server, LIGHT);
     leaked.iter_mut().for_each(|stream| stream.expect(&[&question]));
 
     server.reload(&(config("principal-connections = 2") + "[[auth.limit]]\nprincipal = 'token:one'\nconnections = 4"));
-    let fourth = server.socket(HEAVY, "a");
-    assert_eq!(server.status(HEAVY, "GET /stream"), 429);
-    assert_eq!(heaviest(&server, "connections")["max_connections"], 4);
+    let fourth = server.open_websocket(HEAVY, "a");
+    assert_eq!(server.request_status(HEAVY, "GET /stream"), 429);
+    assert_eq!(heaviest_principal(&server, "connections")["max_connections"], 4);
     fourth.close();
-    wait_until("the connection is no longer counted", || heaviest(&server, "connections")["connections"] == 3);
+    wait_until("the connection is no longer counted", || {
+        heaviest_principal(&server, "connections")["connections"] == 3
+    });
 }

@@ -17,9 +17,9 @@ pub const UPGRADE: &[(&str, &str)] =
     &[("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", KEY)];
 
 /// A directory with the file `secret`, and the token files `one` and `two`, which hold `secret-one` and `secret-two`.
-pub struct Files(pub PathBuf);
+pub struct AuthFiles(pub PathBuf);
 
-impl Files {
+impl AuthFiles {
     pub fn new() -> Self {
         let directory = crate::support::scratch_directory("auth");
         for (name, content) in [("secret", SECRET), ("one", "secret-one"), ("two", "secret-two")] {
@@ -29,32 +29,32 @@ impl Files {
     }
 
     /// Writes the configuration, in which `DIR` stands for the directory.
-    pub fn config(&self, text: &str) -> PathBuf {
+    pub fn write_config(&self, text: &str) -> PathBuf {
         fs::write(self.0.join("relay.toml"), text.replace("DIR", self.0.to_str().unwrap())).unwrap();
         self.0.join("relay.toml")
     }
 }
 
-impl Drop for Files {
+impl Drop for AuthFiles {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-pub struct Guarded {
+pub struct AuthRelay {
     pub relay: Relay,
-    pub files: Files,
+    pub files: AuthFiles,
 }
 
-impl Guarded {
+impl AuthRelay {
     pub fn start(config: &str) -> Self {
-        Self::with(Files::new(), config, |_| {})
+        Self::start_with(AuthFiles::new(), config, |_| {})
     }
 
-    pub fn with(files: Files, config: &str, configure: impl FnOnce(&mut Options)) -> Self {
+    pub fn start_with(files: AuthFiles, config: &str, configure: impl FnOnce(&mut Options)) -> Self {
         let relay = Relay::start(|options| {
             options
-                .env("AEP_CONFIG", files.config(config).display())
+                .env("AEP_CONFIG", files.write_config(config).display())
                 .env("AEP_DATA_DIR", files.0.join("data").display());
             configure(options.env("AEP_CORES", 2).env("AEP_LOG", "debug"));
         });
@@ -62,7 +62,7 @@ impl Guarded {
     }
 
     pub fn reload(&self, config: &str) {
-        self.files.config(config);
+        self.files.write_config(config);
         self.relay.reload();
     }
 
@@ -78,57 +78,57 @@ impl Guarded {
         http
     }
 
-    pub fn ask(&self, token: &str, line: &str, body: &str) -> Response {
-        self.send(token, line, &[], body).response()
+    pub fn request(&self, token: &str, line: &str, body: &str) -> Response {
+        self.send(token, line, &[], body).read_response()
     }
 
-    pub fn status(&self, token: &str, line: &str) -> u16 {
-        self.send(token, line, &[], "").response_head().status
+    pub fn request_status(&self, token: &str, line: &str) -> u16 {
+        self.send(token, line, &[], "").read_response_head().status
     }
 
     /// Returns whether a valid token may publish to a session.
     #[track_caller]
     pub fn may_publish(&self, token: &str, session: &str) -> bool {
-        let response = self.ask(token, "POST /events", &event(session, 1).build());
-        assert!(matches!(response.status, 202 | 403), "{} {:?}", response.status, response.field("www-authenticate"));
+        let response = self.request(token, "POST /events", &event(session, 1).build());
+        assert!(matches!(response.status, 202 | 403), "{} {:?}", response.status, response.header("www-authenticate"));
         response.status == 202
     }
 
     /// Returns whether `/readyz` succeeds.
     pub fn is_ready(&self) -> bool {
-        let mut http = Http::to(self.relay.admin_address());
+        let mut http = Http::connect_to(self.relay.admin_address());
         http.send("GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n");
-        http.response().status == 200
+        http.read_response().status == 200
     }
 
     #[track_caller]
     pub fn publish(&self, events: &[String]) {
-        let response = self.ask(&granting(json!({"publish": true})), "POST /events", &events.join("\n"));
+        let response = self.request(&token_with_grants(json!({"publish": true})), "POST /events", &events.join("\n"));
         assert_eq!(response.status, 202, "{}", response.text());
     }
 
     #[track_caller]
-    pub fn stream(&self, token: &str, parameters: &[(&str, &str)]) -> Sse {
-        Sse::accept(self.send(token, &query("GET /stream", parameters), &[], "")).0
+    pub fn open_stream(&self, token: &str, parameters: &[(&str, &str)]) -> Sse {
+        Sse::accept(self.send(token, &path_with_query("GET /stream", parameters), &[], "")).0
     }
 
     /// Returns the events and gap notices of a replay.
     #[track_caller]
     pub fn replay(&self, token: &str, from: &str) -> Vec<String> {
-        let mut messages = self.stream(token, &[("live", "0"), ("from", from)]).rest();
+        let mut messages = self.open_stream(token, &[("live", "0"), ("from", from)]).remaining_messages();
         assert_eq!(messages.pop(), Some(Message::Comment("replay-complete".into())));
         messages.into_iter().map(|(Message::Event { data: text, .. } | Message::Comment(text))| text).collect()
     }
 
     #[track_caller]
-    pub fn socket(&self, token: &str, agent: &str) -> Ws {
+    pub fn open_websocket(&self, token: &str, agent: &str) -> Ws {
         let mut ws = Ws::accept(self.send(token, "GET /socket", &[], ""));
         let capabilities = json!({"control": {"accepts": ["control.cancel", "control.attention.respond"]}});
-        ws.text(
+        ws.send_text(
             json!({"type": "hello", "versions": ["0.1"], "identity": {"agent": agent}, "capabilities": capabilities})
                 .to_string(),
         );
-        assert_eq!(ws.json()["type"], "hello");
+        assert_eq!(ws.read_json()["type"], "hello");
         ws
     }
 }
@@ -138,7 +138,7 @@ pub fn now() -> f64 {
 }
 
 /// Returns a token for [`HS256`]. The given claims replace the defaults.
-pub fn signed(claims: Value) -> String {
+pub fn signed_token(claims: Value) -> String {
     let mut all = json!({"iss": "issuer", "aud": "relay", "sub": "ann", "exp": now() + 600.0});
     all.as_object_mut().unwrap().extend(claims.as_object().unwrap().clone());
     let message = [json!({"alg": "HS256"}), all].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
@@ -146,19 +146,19 @@ pub fn signed(claims: Value) -> String {
     format!("{message}.{}", URL_SAFE_NO_PAD.encode(tag))
 }
 
-pub fn granting(grants: Value) -> String {
-    signed(json!({"aep": grants}))
+pub fn token_with_grants(grants: Value) -> String {
+    signed_token(json!({"aep": grants}))
 }
 
 /// Returns the configuration of the named token in the file `name`.
-pub fn named(name: &str, grants: &str) -> String {
+pub fn named_token_config(name: &str, grants: &str) -> String {
     format!("[[auth.token]]\nname = '{name}'\nfile = 'DIR/{name}'\n{grants}\n")
 }
 
 #[track_caller]
-pub fn roster(ws: &mut Ws) -> Vec<Value> {
-    ws.text(r#"{"type":"roster"}"#);
-    ws.json()["entries"].as_array().unwrap().iter().map(|entry| entry["session"].clone()).collect()
+pub fn fetch_roster(ws: &mut Ws) -> Vec<Value> {
+    ws.send_text(r#"{"type":"roster"}"#);
+    ws.read_json()["entries"].as_array().unwrap().iter().map(|entry| entry["session"].clone()).collect()
 }
 
 /// Returns an event of the session transport.

@@ -7,56 +7,58 @@ use crate::support::*;
 
 #[test]
 fn an_event_outside_the_grant_is_neither_ingested_nor_claimed() {
-    let server = Guarded::start(HS256);
-    let token = granting(json!({"read": true, "publish": [{"session": "s", "run": "7", "epoch": 0}]}));
-    let good = || event("s", 1).text("run", "7");
-    let mut ws = server.socket(&token, "a");
+    let server = AuthRelay::start(HS256);
+    let token = token_with_grants(json!({"read": true, "publish": [{"session": "s", "run": "7", "epoch": 0}]}));
+    let good = || event("s", 1).string_field("run", "7");
+    let mut ws = server.open_websocket(&token, "a");
     for bad in [
-        good().text("session", "other"),
+        good().string_field("session", "other"),
         good().field("run", "7"),
         good().field("run", r#"["7"]"#),
         good().field("run", "null"),
-        good().text("epoch", "soon"),
+        good().string_field("epoch", "soon"),
         good().kind("control.unheard_of"),
-        agent_event("agent.registered").text("run", "7"),
-        good().text("session", "other").data(&json!({"text": "x".repeat(1 << 20)}).to_string()),
+        agent_event("agent.registered").string_field("run", "7"),
+        good().string_field("session", "other").data(&json!({"text": "x".repeat(1 << 20)}).to_string()),
     ] {
-        let response = server.ask(&token, "POST /events", &format!("{}\n{}", good().build(), bad.build()));
-        assert_eq!(response.expect_refusal(403, "unauthorized")["line"], 2);
-        ws.text(bad.build());
+        let response = server.request(&token, "POST /events", &format!("{}\n{}", good().build(), bad.build()));
+        assert_eq!(response.expect_error(403, "unauthorized")["line"], 2);
+        ws.send_text(bad.build());
         ws.expect_error("unauthorized");
     }
-    assert!(roster(&mut ws).is_empty() && server.replay(&token, "all").is_empty());
-    ws.text(good().build());
-    assert_eq!(roster(&mut ws), ["s"]);
+    assert!(fetch_roster(&mut ws).is_empty() && server.replay(&token, "all").is_empty());
+    ws.send_text(good().build());
+    assert_eq!(fetch_roster(&mut ws), ["s"]);
 }
 
 #[test]
 fn each_event_is_delivered_once_at_the_lower_of_the_subscription_and_its_best_grant() {
-    let server = Guarded::start(HS256);
-    let token = granting(json!({"read": [{"filter": {"agent": "a"}, "capture": "none"}, {"filter": {"run": "open"}}]}));
+    let server = AuthRelay::start(HS256);
+    let token = token_with_grants(
+        json!({"read": [{"filter": {"agent": "a"}, "capture": "none"}, {"filter": {"run": "open"}}]}),
+    );
     let events = [("b", "shut"), ("a", "shut"), ("a", "open"), ("b", "open")].into_iter().zip(1..);
     let events = events.map(|((agent, run), seq)| {
         event("s", seq)
             .agent(agent)
-            .text("run", run)
+            .string_field("run", run)
             .kind("x.acme.note.added")
             .capture("full")
             .data(r#"{"text":"private"}"#)
             .build()
     });
     let live = ["full", "metadata"].map(|level| {
-        let mut ws = server.socket(&token, "viewer");
+        let mut ws = server.open_websocket(&token, "viewer");
         ws.subscribe("x", &format!(r#""capture":"{level}""#));
-        (level, server.stream(&token, &[("capture", level)]), ws)
+        (level, server.open_stream(&token, &[("capture", level)]), ws)
     });
-    let mut filtered = server.stream(&token, &[("filter", r#"{"agent":"b"}"#)]);
+    let mut filtered = server.open_stream(&token, &[("filter", r#"{"agent":"b"}"#)]);
     server.publish(&events.collect::<Vec<_>>());
-    assert_eq!(filtered.message().json()["seq"], 4);
+    assert_eq!(filtered.next_message().json()["seq"], 4);
     for (level, mut sse, mut ws) in live {
-        let mut replay = server.stream(&token, &[("capture", level), ("from", "all")]);
+        let mut replay = server.open_stream(&token, &[("capture", level), ("from", "all")]);
         for (seq, capture) in [(2, "none"), (3, level), (4, level)] {
-            for event in [sse.message().json(), ws.json(), replay.message().json()] {
+            for event in [sse.next_message().json(), ws.read_json(), replay.next_message().json()] {
                 assert!(event["seq"] == seq && event["capture"] == capture, "{event}");
                 assert_eq!(event.to_string().contains("private"), capture == "full");
             }
@@ -66,20 +68,20 @@ fn each_event_is_delivered_once_at_the_lower_of_the_subscription_and_its_best_gr
 
 #[test]
 fn gap_notices_name_only_readable_sessions() {
-    let server = Guarded::start(&format!("buffer = 1\n{HS256}"));
+    let server = AuthRelay::start(&format!("buffer = 1\n{HS256}"));
     let events = ["mine", "theirs"].map(|name| [1, 2, 3].map(|seq| event(name, seq).agent(name).build()));
     server.publish(events.as_flattened());
     for filter in [json!({"session": "mine"}), json!({"agent": "mine"})] {
         let from = r#"[{"session":"theirs","seq":1},{"session":"mine","seq":1}]"#;
-        let replay = server.replay(&granting(json!({"read": [{"filter": filter}]})), from);
+        let replay = server.replay(&token_with_grants(json!({"read": [{"filter": filter}]})), from);
         assert_eq!(replay, ["replay-exhausted mine 0:3", &events[0][2]]);
     }
 }
 
 #[test]
 fn each_request_on_a_connection_has_only_its_own_grants() {
-    let server = Guarded::start(&format!("token-file = 'DIR/one'\n{HS256}"));
-    let (reader, writer) = (granting(json!({"read": true})), granting(json!({"publish": true})));
+    let server = AuthRelay::start(&format!("token-file = 'DIR/one'\n{HS256}"));
+    let (reader, writer) = (token_with_grants(json!({"read": true})), token_with_grants(json!({"publish": true})));
     let cases = [(&*writer, 202), (&reader, 403), ("secret-one", 202), (&reader, 403), (&writer, 202), ("", 401)];
     let post = |(token, _)| {
         request(
@@ -91,40 +93,42 @@ fn each_request_on_a_connection_has_only_its_own_grants() {
     };
     let mut http = Http::connect(&server.relay);
     http.send(cases.map(post).concat());
-    http.finish();
-    assert_eq!(cases.map(|_| http.response().status), cases.map(|(_, status)| status));
+    http.shutdown_write();
+    assert_eq!(cases.map(|_| http.read_response().status), cases.map(|(_, status)| status));
 }
 
 /// Connects two agents to `home`, and their viewers to `away`.
-fn check_isolation(home: &Guarded, away: &Guarded) {
+fn check_isolation(home: &AuthRelay, away: &AuthRelay) {
     let names = ["red", "blue"];
     let token = |name: &str| {
         let filter: Value = if name == "red" { json!({"session": name}) } else { json!({"agent": name}) };
         let command = json!({"session": name, "type": "control.cancel"});
-        signed(json!({"sub": name, "aep": {"publish": [filter], "read": [{"filter": filter}], "command": [command]}}))
+        signed_token(
+            json!({"sub": name, "aep": {"publish": [filter], "read": [{"filter": filter}], "command": [command]}}),
+        )
     };
-    let mut streams = names.map(|name| away.stream(&token(name), &[]));
-    let mut agents = names.map(|name| home.socket(&token(name), name));
+    let mut streams = names.map(|name| away.open_stream(&token(name), &[]));
+    let mut agents = names.map(|name| home.open_websocket(&token(name), name));
     let events = names.map(|name| [1, 2].map(|seq| event(name, seq).agent(name).build()));
     for (own, index) in [(0, 0), (1, 0), (0, 1), (1, 1)] {
-        agents[own].text(&events[own][index]);
-        agents[own].sync();
+        agents[own].send_text(&events[own][index]);
+        agents[own].sync_with_ping();
     }
     for (own, name) in names.into_iter().enumerate() {
         streams[own].expect(&events[own]);
         for from in ["all", r#"[{"session":"red"},{"session":"blue"}]"#] {
             assert_eq!(away.replay(&token(name), from), events[own]);
         }
-        let mut viewer = away.socket(&token(name), "viewer");
-        assert_eq!(roster(&mut viewer), [name]);
+        let mut viewer = away.open_websocket(&token(name), "viewer");
+        assert_eq!(fetch_roster(&mut viewer), [name]);
         for (kind, session) in
             [("control.cancel", names[1 - own]), ("control.cancel", "absent"), ("control.attention.respond", name)]
         {
-            viewer.text(command(kind, session).build());
+            viewer.send_text(command(kind, session).build());
             viewer.expect_error("unauthorized");
         }
         let cancel = command("control.cancel", name).build();
-        viewer.text(&cancel);
+        viewer.send_text(&cancel);
         agents[own].expect(&[cancel]);
         let is_logged = |line: &str| {
             [&format!("jwt:{name}"), "control.cancel", "allowed=true"].iter().all(|part| line.contains(part))
@@ -136,7 +140,7 @@ fn check_isolation(home: &Guarded, away: &Guarded) {
 
 #[test]
 fn principals_are_isolated_on_one_relay() {
-    let server = Guarded::start(HS256);
+    let server = AuthRelay::start(HS256);
     check_isolation(&server, &server);
 }
 
@@ -146,14 +150,14 @@ fn principals_are_isolated_on_one_relay() {
 fn principals_are_isolated_across_a_cluster() {
     let nats = crate::nats::Nats::start();
     let start = |settings: &[(&str, &str)]| {
-        Guarded::with(Files::new(), HS256, |options| crate::nats::configure(options, &nats.url(), settings))
+        AuthRelay::start_with(AuthFiles::new(), HS256, |options| crate::nats::configure(options, &nats.url(), settings))
     };
     let home = start(&[]);
     check_isolation(&home, &start(&[]));
 
     // This relay has evicted both sessions, so it reads their history from NATS.
     home.publish(&[event("newest", 1).build()]);
-    let token = granting(json!({"read": [{"filter": {"agent": "blue"}}]}));
+    let token = token_with_grants(json!({"read": [{"filter": {"agent": "blue"}}]}));
     let replay = start(&[("AEP_MAX_SESSIONS", "1"), ("AEP_MAX_FROM", "2")])
         .replay(&token, r#"[{"session":"red","seq":1},{"session":"blue","seq":1}]"#);
     assert!(matches!(&replay[..], [only] if only.contains(r#""session":"blue""#)), "{replay:?}");
@@ -161,16 +165,16 @@ fn principals_are_isolated_across_a_cluster() {
 
 #[test]
 fn the_admin_listener_shows_principals_and_refuses_their_tokens() {
-    let server = Guarded::start(&format!(
+    let server = AuthRelay::start(&format!(
         "admin = 0\nadmin-token-file = 'DIR/two'\n{}",
-        named("one", "read = true\ninspect = true")
+        named_token_config("one", "read = true\ninspect = true")
     ));
-    let _stream = server.stream("secret-one", &[]);
+    let _stream = server.open_stream("secret-one", &[]);
     wait_until("the admin address is printed", || server.relay.stdout().ends_with('\n'));
     let get = |token: &str| {
-        let mut http = Http::to(server.relay.admin_address());
+        let mut http = Http::connect_to(server.relay.admin_address());
         http.send(format!("GET /connections HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n"));
-        http.response()
+        http.read_response()
     };
     assert_eq!(get("secret-two").json()["connections"][0]["principal"], "token:one");
     assert_eq!(get("secret-one").status, 401);

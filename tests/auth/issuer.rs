@@ -32,7 +32,7 @@ impl Issuer {
     pub fn start(keys: &[Value]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let issuer = Self { url: format!("http://{}", listener.local_addr().unwrap()), state: Arc::default() };
-        issuer.publish(keys);
+        issuer.publish_keys(keys);
         let discovery = json!({"issuer": issuer.url, "jwks_uri": format!("{}/keys", issuer.url)}).to_string();
         let state = Arc::clone(&issuer.state);
         std::thread::spawn(move || {
@@ -58,16 +58,16 @@ impl Issuer {
         issuer
     }
 
-    pub fn publish(&self, keys: &[Value]) {
-        self.respond(200, &json!({"keys": keys}).to_string());
+    pub fn publish_keys(&self, keys: &[Value]) {
+        self.set_response(200, &json!({"keys": keys}).to_string());
     }
 
-    pub fn respond(&self, status: u16, body: &str) {
+    pub fn set_response(&self, status: u16, body: &str) {
         let mut state = self.state.lock().unwrap();
         (state.status, state.body) = (status, body.to_owned());
     }
 
-    pub fn fetches(&self) -> usize {
+    pub fn fetch_count(&self) -> usize {
         self.state.lock().unwrap().fetches
     }
 
@@ -82,13 +82,13 @@ impl Issuer {
     }
 }
 
-fn compact(header: &Value, claims: &Value, sign: impl FnOnce(&[u8]) -> Vec<u8>) -> String {
+fn encode_jwt(header: &Value, claims: &Value, sign: impl FnOnce(&[u8]) -> Vec<u8>) -> String {
     let message = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     format!("{message}.{}", URL_SAFE_NO_PAD.encode(sign(message.as_bytes())))
 }
 
 /// Returns `object` with the members of `changes`. A `null` removes a member.
-pub fn changed(mut object: Value, changes: Value) -> Value {
+pub fn with_changes(mut object: Value, changes: Value) -> Value {
     let members = object.as_object_mut().unwrap();
     for (name, value) in changes.as_object().unwrap() {
         if value.is_null() {
@@ -112,7 +112,7 @@ impl EdKey {
 
     pub fn jwk(&self) -> Value {
         let key = json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(self.0.public_key())});
-        changed(key, json!({"kid": self.1}))
+        with_changes(key, json!({"kid": self.1}))
     }
 
     pub fn sign(&self, claims: &Value) -> String {
@@ -120,8 +120,8 @@ impl EdKey {
     }
 
     pub fn sign_with(&self, header: Value, claims: &Value) -> String {
-        let header = changed(changed(json!({"alg": "EdDSA"}), json!({"kid": self.1})), header);
-        compact(&header, claims, |message| self.0.sign(message).as_ref().to_vec())
+        let header = with_changes(with_changes(json!({"alg": "EdDSA"}), json!({"kid": self.1})), header);
+        encode_jwt(&header, claims, |message| self.0.sign(message).as_ref().to_vec())
     }
 }
 
@@ -143,7 +143,10 @@ impl RsaKey {
     }
 
     pub fn jwk(&self, members: Value) -> Value {
-        changed(json!({"kty": "RSA", "kid": "k1", "n": URL_SAFE_NO_PAD.encode(self.modulus()), "e": "AQAB"}), members)
+        with_changes(
+            json!({"kty": "RSA", "kid": "k1", "n": URL_SAFE_NO_PAD.encode(self.modulus()), "e": "AQAB"}),
+            members,
+        )
     }
 
     pub fn x5c(&self) -> Value {
@@ -152,10 +155,10 @@ impl RsaKey {
 
     /// Signs with RS256, or with PS256 if the header says so.
     pub fn sign(&self, header: Value, claims: &Value) -> String {
-        let header = changed(json!({"alg": "RS256", "kid": "k1"}), header);
+        let header = with_changes(json!({"alg": "RS256", "kid": "k1"}), header);
         let padding: &dyn RsaEncoding =
             if header["alg"] == "PS256" { &signature::RSA_PSS_SHA256 } else { &signature::RSA_PKCS1_SHA256 };
-        compact(&header, claims, |message| {
+        encode_jwt(&header, claims, |message| {
             let mut tag = vec![0; self.pair.public().modulus_len()];
             self.pair.sign(padding, &SystemRandom::new(), message, &mut tag).unwrap();
             tag

@@ -9,22 +9,22 @@ use crate::issuer::*;
 use crate::support::*;
 
 /// Starts a relay with an admin listener, and with a token for reading metrics.
-fn start(config: &str) -> Guarded {
-    Guarded::with(Files::new(), &format!("admin = 0\n{config}"), |options| _ = options.token("sesame"))
+fn start(config: &str) -> AuthRelay {
+    AuthRelay::start_with(AuthFiles::new(), &format!("admin = 0\n{config}"), |options| _ = options.token("sesame"))
 }
 
 /// Starts a relay, and waits until it has fetched the keys.
-fn start_ready(issuer: &Issuer) -> Guarded {
+fn start_ready(issuer: &Issuer) -> AuthRelay {
     let server = start(&issuer.config());
     wait_until("the relay is ready", || server.is_ready());
     server
 }
 
 #[track_caller]
-fn expect_retry(server: &Guarded, token: &str) {
-    let response = server.ask(token, "GET /stream", "");
-    response.expect_refusal(503, "busy");
-    assert!((1..=11).contains(&response.field("retry-after").unwrap().parse::<u64>().unwrap()));
+fn expect_retry(server: &AuthRelay, token: &str) {
+    let response = server.request(token, "GET /stream", "");
+    response.expect_error(503, "busy");
+    assert!((1..=11).contains(&response.header("retry-after").unwrap().parse::<u64>().unwrap()));
 }
 
 #[test]
@@ -32,13 +32,13 @@ fn a_reload_fetches_the_keys_and_an_empty_set_withdraws_the_last_one() {
     let key = EdKey::new(Some("leaked"));
     let issuer = Issuer::start(&[key.jwk()]);
     let (server, token) = (start_ready(&issuer), key.sign(&issuer.claims()));
-    let mut stream = server.stream(&token, &[]);
-    issuer.publish(&[]);
+    let mut stream = server.open_stream(&token, &[]);
+    issuer.publish_keys(&[]);
     server.relay.signal("HUP");
-    assert_eq!(stream.comment(), "token-revoked");
+    assert_eq!(stream.next_comment(), "token-revoked");
     // The first request causes a lookup, and the second arrives while lookups are rate-limited.
-    let token = key.sign(&changed(issuer.claims(), json!({"iat": now() - 60.0})));
-    assert_eq!([(); 2].map(|()| server.status(&token, "GET /stream")), [401, 401]);
+    let token = key.sign(&with_changes(issuer.claims(), json!({"iat": now() - 60.0})));
+    assert_eq!([(); 2].map(|()| server.request_status(&token, "GET /stream")), [401, 401]);
     wait_until("the relay is not ready", || !server.is_ready());
 }
 
@@ -47,20 +47,20 @@ fn a_new_key_gets_503_while_lookups_are_rate_limited() {
     let [old, stranger, new] = ["old", "stranger", "new"].map(|id| EdKey::new(Some(id)));
     let issuer = Issuer::start(&[old.jwk()]);
     let server = start_ready(&issuer);
-    assert_eq!(server.status(&stranger.sign(&issuer.claims()), "GET /stream"), 401);
+    assert_eq!(server.request_status(&stranger.sign(&issuer.claims()), "GET /stream"), 401);
     let replaced = EdKey::new(Some("old"));
-    issuer.publish(&[replaced.jwk(), new.jwk()]);
+    issuer.publish_keys(&[replaced.jwk(), new.jwk()]);
     let tokens = [&new, &replaced].map(|key| key.sign(&issuer.claims()));
     tokens.iter().for_each(|token| expect_retry(&server, token));
     // Neither a token from before the last fetch nor an expired one can have a newer key that makes it valid.
-    let forged = replaced.sign(&changed(issuer.claims(), json!({"iat": now() - 600.0})));
-    let expired = new.sign(&changed(issuer.claims(), json!({"exp": now() - 1.0})));
-    assert_eq!([forged, expired].map(|token| server.status(&token, "GET /stream")), [401, 401]);
-    assert_eq!((issuer.fetches(), server.relay.metric("tokens_refused", "unavailable")), (2, 2));
+    let forged = replaced.sign(&with_changes(issuer.claims(), json!({"iat": now() - 600.0})));
+    let expired = new.sign(&with_changes(issuer.claims(), json!({"exp": now() - 1.0})));
+    assert_eq!([forged, expired].map(|token| server.request_status(&token, "GET /stream")), [401, 401]);
+    assert_eq!((issuer.fetch_count(), server.relay.metric("tokens_refused", "unavailable")), (2, 2));
 
     server.reload(&format!("admin = 0\n{}", issuer.config()));
     for token in tokens {
-        wait_until("the new key works", || server.status(&token, "GET /stream") == 200);
+        wait_until("the new key works", || server.request_status(&token, "GET /stream") == 200);
     }
 }
 
@@ -70,9 +70,9 @@ fn a_new_key_gets_503_while_the_provider_fails() {
         let [old, new] = ["old", "new"].map(|id| EdKey::new(Some(id)));
         let issuer = Issuer::start(&[old.jwk()]);
         let server = start_ready(&issuer);
-        issuer.respond(status, body);
+        issuer.set_response(status, body);
         expect_retry(&server, &new.sign(&issuer.claims()));
-        assert_eq!(server.status(&old.sign(&issuer.claims()), "GET /stream"), 200);
+        assert_eq!(server.request_status(&old.sign(&issuer.claims()), "GET /stream"), 200);
         assert_eq!(server.relay.metric("jwks_failures", ""), 1);
     }
 }
@@ -83,10 +83,10 @@ fn a_key_that_is_replaced_under_the_same_id_or_without_an_id_is_found() {
         let [old, new] = [id; 2].map(EdKey::new);
         let issuer = Issuer::start(&[old.jwk()]);
         let server = start_ready(&issuer);
-        let mut stream = server.stream(&old.sign(&issuer.claims()), &[]);
-        issuer.publish(&[new.jwk()]);
-        assert_eq!(server.status(&new.sign(&issuer.claims()), "GET /stream"), 200);
-        assert_eq!(stream.comment(), "token-revoked");
+        let mut stream = server.open_stream(&old.sign(&issuer.claims()), &[]);
+        issuer.publish_keys(&[new.jwk()]);
+        assert_eq!(server.request_status(&new.sign(&issuer.claims()), "GET /stream"), 200);
+        assert_eq!(stream.next_comment(), "token-revoked");
     }
 }
 
@@ -94,32 +94,35 @@ fn a_key_that_is_replaced_under_the_same_id_or_without_an_id_is_found() {
 fn the_relay_is_ready_once_one_issuer_has_keys() {
     let key = EdKey::new(None);
     let [first, second] = [(); 2].map(|()| Issuer::start(&[]));
-    [&first, &second].iter().for_each(|issuer| issuer.respond(502, ""));
+    [&first, &second].iter().for_each(|issuer| issuer.set_response(502, ""));
     let server = start(&(first.config() + &second.config()));
     let keyless = || server.relay.metric("jwt_issuers_without_keys", "");
     wait_until("both fetches fail", || server.relay.metric("jwks_failures", "") >= 2);
     assert_eq!((server.is_ready(), keyless()), (false, 2));
-    first.publish(&[key.jwk()]);
+    first.publish_keys(&[key.jwk()]);
     wait_until("the relay fetches again by itself", || server.is_ready());
-    assert_eq!((server.status(&key.sign(&first.claims()), "GET /stream"), keyless()), (200, 1));
+    assert_eq!((server.request_status(&key.sign(&first.claims()), "GET /stream"), keyless()), (200, 1));
     expect_retry(&server, &key.sign(&second.claims()));
 }
 
 #[test]
 fn a_changed_key_file_takes_effect_without_a_signal_or_a_fetch() {
     let [remote, old, new] = [None; 3].map(EdKey::new);
-    let (issuer, files) = (Issuer::start(&[remote.jwk()]), Files::new());
+    let (issuer, files) = (Issuer::start(&[remote.jwk()]), AuthFiles::new());
     let path = files.0.join("jwks.json");
     std::fs::write(&path, json!({"keys": [old.jwk()]}).to_string()).unwrap();
     let local = "[[auth.jwt]]\nissuer = 'local'\naudience = 'relay'\njwks-file = 'DIR/jwks.json'\n";
-    let server = Guarded::with(files, &(issuer.config() + local), |_| {});
+    let server = AuthRelay::start_with(files, &(issuer.config() + local), |_| {});
     wait_until("the keys are fetched", || server.relay.stderr().contains("loaded new JWT verification keys"));
-    let claims = changed(issuer.claims(), json!({"iss": "local"}));
-    let mut stream = server.stream(&old.sign(&claims), &[]);
+    let claims = with_changes(issuer.claims(), json!({"iss": "local"}));
+    let mut stream = server.open_stream(&old.sign(&claims), &[]);
     std::fs::write(&path, json!({"keys": [new.jwk()]}).to_string()).unwrap();
-    assert_eq!(stream.comment(), "token-revoked");
+    assert_eq!(stream.next_comment(), "token-revoked");
     let tokens = [new.sign(&claims), remote.sign(&issuer.claims())];
-    assert_eq!((tokens.map(|token| server.status(&token, "GET /stream")), issuer.fetches()), ([200, 200], 1));
+    assert_eq!(
+        (tokens.map(|token| server.request_status(&token, "GET /stream")), issuer.fetch_count()),
+        ([200, 200], 1)
+    );
 }
 
 #[test]
@@ -128,7 +131,7 @@ fn one_issuers_key_does_not_sign_for_another() {
     let issuers = keys.each_ref().map(|key| Issuer::start(&[key.jwk()]));
     let server = start(&(issuers[0].config() + &issuers[1].config()));
     for (key, issuer, status) in [(0, 0, 200), (1, 1, 200), (0, 1, 401), (1, 0, 401)] {
-        assert_eq!(server.status(&keys[key].sign(&issuers[issuer].claims()), "GET /stream"), status);
+        assert_eq!(server.request_status(&keys[key].sign(&issuers[issuer].claims()), "GET /stream"), status);
     }
 }
 
@@ -137,7 +140,7 @@ fn discovery_must_name_the_configured_issuer() {
     let issuer = Issuer::start(&[EdKey::new(None).jwk()]);
     let server = start(&issuer.config().replace(&issuer.url, &format!("{}/other", issuer.url)));
     wait_until("the mismatch is logged", || server.relay.stderr().contains("the provider calls itself"));
-    assert_eq!((server.is_ready(), issuer.fetches()), (false, 0));
+    assert_eq!((server.is_ready(), issuer.fetch_count()), (false, 0));
 }
 
 #[test]
@@ -147,7 +150,7 @@ fn key_files_are_read_in_the_forms_that_providers_write() {
     let claims = json!({"iss": "issuer", "aud": "relay", "exp": now() + 600.0, "aep": {"read": true}});
     let [rs256, ps256] = ["RS256", "PS256"].map(|alg| rsa.sign(json!({"alg": alg}), &claims));
     let [certificate, ca] =
-        [&rsa.certificate.cert, &Certificate::ca()].map(|path| std::fs::read_to_string(path).unwrap());
+        [&rsa.certificate.cert, &Certificate::ca_path()].map(|path| std::fs::read_to_string(path).unwrap());
     let set = |members| json!({"keys": [{"kty": "EC", "crv": "P-521"}, rsa.jwk(members)]}).to_string();
     let signed_modulus = STANDARD.encode([vec![0], rsa.modulus()].concat());
     let nulls =
@@ -165,7 +168,7 @@ fn key_files_are_read_in_the_forms_that_providers_write() {
         (rsa.jwk(json!({})).to_string(), &rs256, 200),
         (json!({"k1": certificate}).to_string(), &rs256, 200),
         (
-            changed(ed.jwk(), json!({"alg": "Ed25519"})).to_string(),
+            with_changes(ed.jwk(), json!({"alg": "Ed25519"})).to_string(),
             &ed.sign_with(json!({"alg": "Ed25519"}), &claims),
             200,
         ),
@@ -173,13 +176,13 @@ fn key_files_are_read_in_the_forms_that_providers_write() {
         (ed.jwk().to_string(), &ed.sign_with(json!({"typ": "logout+jwt"}), &claims), 401),
     ];
     let pem = [(certificate.clone(), &rs256, 200), (format!("{certificate}{ca}"), &rs256, 200), (ca, &rs256, 401)];
-    let server = Guarded::start(HS256);
+    let server = AuthRelay::start(HS256);
     for (setting, cases) in [("jwks-file", &jwks[..]), ("public-key-file", &pem)] {
         for (content, token, status) in cases {
             let file = format!("keys-{}", now());
             std::fs::write(server.files.0.join(&file), content).unwrap();
             server.reload(&HS256.replace("secret-file = 'DIR/secret'", &format!("{setting} = 'DIR/{file}'")));
-            assert_eq!(server.status(token, "GET /stream"), *status, "{content}");
+            assert_eq!(server.request_status(token, "GET /stream"), *status, "{content}");
         }
     }
     assert!(!server.relay.stderr().contains("not reloaded"));

@@ -5,31 +5,31 @@ use serde_json::json;
 use crate::fixture::*;
 use crate::support::*;
 
-fn user(name: &str) -> String {
-    signed(json!({"sub": name, "aep": {"publish": true, "read": true, "tenant": "t"}}))
+fn user_token(name: &str) -> String {
+    signed_token(json!({"sub": name, "aep": {"publish": true, "read": true, "tenant": "t"}}))
 }
 
 #[test]
 fn connections_are_limited_across_a_principals_tokens() {
-    let server = Guarded::start(&format!("principal-connections = 2\n{HS256}"));
-    let (_stream, ws) = (server.stream(&user("ann"), &[]), server.socket(&user("ann"), "a"));
+    let server = AuthRelay::start(&format!("principal-connections = 2\n{HS256}"));
+    let (_stream, ws) = (server.open_stream(&user_token("ann"), &[]), server.open_websocket(&user_token("ann"), "a"));
     for line in ["GET /stream", "GET /socket"] {
-        let response = server.ask(&user("ann"), line, "");
-        response.expect_refusal(429, "limit-exceeded");
-        assert_eq!(response.field("retry-after"), Some("1"));
+        let response = server.request(&user_token("ann"), line, "");
+        response.expect_error(429, "limit-exceeded");
+        assert_eq!(response.header("retry-after"), Some("1"));
     }
-    assert_eq!(server.status(&user("bob"), "GET /stream"), 200);
+    assert_eq!(server.request_status(&user_token("bob"), "GET /stream"), 200);
     ws.close();
-    wait_until("the place is free", || server.status(&user("ann"), "GET /stream") == 200);
+    wait_until("the place is free", || server.request_status(&user_token("ann"), "GET /stream") == 200);
 }
 
 #[test]
 fn forwarded_addresses_count_only_behind_a_trusted_proxy() {
     for (proxies, expected) in [("[]", [200, 429, 429]), ("['127.0.0.0/8']", [200, 200, 429])] {
-        let server = Guarded::start(&format!("address-connections = 1\ntrusted-proxies = {proxies}"));
+        let server = AuthRelay::start(&format!("address-connections = 1\ntrusted-proxies = {proxies}"));
         let opened = ["192.0.2.1", "192.0.2.2", "192.0.2.3, 192.0.2.1"].map(|hops| {
             let mut http = server.send("", "GET /stream", &[("X-Forwarded-For", hops)], "");
-            (http.response_head().status, http)
+            (http.read_response_head().status, http)
         });
         assert_eq!(opened.map(|(status, _)| status), expected);
     }
@@ -37,74 +37,79 @@ fn forwarded_addresses_count_only_behind_a_trusted_proxy() {
 
 #[test]
 fn the_event_rate_refuses_posts_and_slows_websockets() {
-    let server = Guarded::start(&format!("sessions = true\nprincipal-rate = 10\n{HS256}"));
+    let server = AuthRelay::start(&format!("sessions = true\nprincipal-rate = 10\n{HS256}"));
     let events = |session, count| (1..=count).map(|seq| event(session, seq).build()).collect::<Vec<_>>();
     server.publish(&events("posted", 300));
     for line in ["POST /events", "POST /aep/events?session_id=s"] {
-        let response = server.ask(&user("ann"), line, &event("s", 99).build());
+        let response = server.request(&user_token("ann"), line, &event("s", 99).build());
         assert_eq!(response.status, 429);
-        assert!((20..=30).contains(&response.field("retry-after").unwrap().parse::<u32>().unwrap()));
+        assert!((20..=30).contains(&response.header("retry-after").unwrap().parse::<u32>().unwrap()));
     }
-    let (mut ws, sent, start) = (server.socket(&user("bob"), "a"), events("s", 15), now());
-    sent.iter().for_each(|event| ws.text(event));
-    ws.sync();
+    let (mut ws, sent, start) = (server.open_websocket(&user_token("bob"), "a"), events("s", 15), now());
+    sent.iter().for_each(|event| ws.send_text(event));
+    ws.sync_with_ping();
     assert!(now() - start >= 0.45);
-    assert_eq!(server.replay(&user("bob"), r#"[{"session":"s"}]"#), sent);
+    assert_eq!(server.replay(&user_token("bob"), r#"[{"session":"s"}]"#), sent);
 }
 
 #[test]
 fn more_connections_do_not_raise_the_event_rate() {
-    let server = Guarded::start(&format!("principal-rate = 10\n{HS256}"));
-    let mut stream = server.stream(&user("bob"), &[]);
-    let mut sockets: Vec<_> = (0..20).map(|_| server.socket(&user("ann"), "a")).collect();
+    let server = AuthRelay::start(&format!("principal-rate = 10\n{HS256}"));
+    let mut stream = server.open_stream(&user_token("bob"), &[]);
+    let mut sockets: Vec<_> = (0..20).map(|_| server.open_websocket(&user_token("ann"), "a")).collect();
     let start = now();
-    sockets.iter_mut().for_each(|ws| ws.text(event("s", 1).build()));
-    (0..20).for_each(|_| drop(stream.event()));
+    sockets.iter_mut().for_each(|ws| ws.send_text(event("s", 1).build()));
+    (0..20).for_each(|_| drop(stream.next_event()));
     assert!(now() - start >= 0.95);
 }
 
 #[test]
 fn a_drain_publishes_the_event_that_waits_for_the_rate() {
-    let server = Guarded::start(&format!("principal-rate = 1\n{HS256}"));
+    let server = AuthRelay::start(&format!("principal-rate = 1\n{HS256}"));
     server.publish(&vec![event("s", 1).build(); 100]);
-    let (mut stream, mut ws, held) =
-        (server.stream(&user("bob"), &[]), server.socket(&user("ann"), "a"), event("s", 2).build());
+    let (mut stream, mut ws, held) = (
+        server.open_stream(&user_token("bob"), &[]),
+        server.open_websocket(&user_token("ann"), "a"),
+        event("s", 2).build(),
+    );
     // Both frames arrive in one read, so the pong shows that the relay has the event.
     ws.send([r#"{"type":"ping"}"#, &held].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
-    assert_eq!(ws.json()["type"], "pong");
+    assert_eq!(ws.read_json()["type"], "pong");
     server.relay.signal("TERM");
     stream.expect(&[held]);
 }
 
 #[test]
 fn a_throttled_event_whose_connection_fails_is_logged_and_counted() {
-    let server = Guarded::start(&format!("principal-rate = 1\n{HS256}"));
+    let server = AuthRelay::start(&format!("principal-rate = 1\n{HS256}"));
     server.publish(&vec![event("s", 1).build(); 100]);
-    let (mut ws, held) = (server.socket(&user("ann"), "a"), event("s", 2).build());
+    let (mut ws, held) = (server.open_websocket(&user_token("ann"), "a"), event("s", 2).build());
     ws.subscribe("all", "");
     ws.send([r#"{"type":"ping"}"#, &held].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
-    assert_eq!(ws.json()["type"], "pong");
+    assert_eq!(ws.read_json()["type"], "pong");
     socket2::SockRef::from(ws.stream()).set_linger(Some(std::time::Duration::ZERO)).unwrap();
     drop(ws);
     // The relay notices the reset when it delivers this event.
-    assert_eq!(server.ask(&user("bob"), "POST /events", &event("s", 3).build()).status, 202);
+    assert_eq!(server.request(&user_token("bob"), "POST /events", &event("s", 3).build()).status, 202);
     wait_until("the event is logged", || server.relay.stderr().contains("event not published"));
-    let metrics = server.ask(&granting(json!({"inspect": true})), "GET /metrics", "").text();
+    let metrics = server.request(&token_with_grants(json!({"inspect": true})), "GET /metrics", "").text();
     assert!(metrics.contains("aep_relay_rejected_total{code=\"rate-limited\"} 1\n"), "{metrics}");
 }
 
 #[test]
 fn refused_commands_cannot_push_allowed_ones_out_of_the_log() {
-    let server = Guarded::start(HS256);
-    let (mut reader, mut approver) =
-        (server.socket(&user(&"r".repeat(250)), "a"), server.socket(&granting(json!({"command": true})), "b"));
+    let server = AuthRelay::start(HS256);
+    let (mut reader, mut approver) = (
+        server.open_websocket(&user_token(&"r".repeat(250)), "a"),
+        server.open_websocket(&token_with_grants(json!({"command": true})), "b"),
+    );
     let cancel = command("control.cancel", &"s".repeat(100)).build();
     for _ in 0..3000 {
-        reader.text(&cancel);
+        reader.send_text(&cancel);
         reader.expect_error("unauthorized");
     }
     for _ in 0..50 {
-        approver.text(&cancel);
+        approver.send_text(&cancel);
         approver.expect_error("no-route");
     }
     wait_until("every allowed command is logged", || server.relay.stderr().matches("allowed=true").count() == 50);
@@ -112,55 +117,56 @@ fn refused_commands_cannot_push_allowed_ones_out_of_the_log() {
 }
 
 #[test]
-fn viewers_get_every_allowed_connection_and_publishers_still_get_in() {
-    let config = format!("max-connections = 40\nsessions = true\n{}{HS256}", named("one", "read = true"));
-    let server = Guarded::with(Files::new(), &config, |options| _ = options.token("main").env("AEP_CORES", 4));
-    let mut viewers: Vec<_> = (0..40).map(|_| server.stream("secret-one", &[])).collect();
+fn publishers_can_connect_when_consumers_use_every_allowed_connection() {
+    let config = format!("max-connections = 40\nsessions = true\n{}{HS256}", named_token_config("one", "read = true"));
+    let server =
+        AuthRelay::start_with(AuthFiles::new(), &config, |options| _ = options.token("main").env("AEP_CORES", 4));
+    let mut viewers: Vec<_> = (0..40).map(|_| server.open_stream("secret-one", &[])).collect();
     for line in ["GET /stream", "GET /socket", "GET /history", "POST /events"] {
         for token in ["secret-one", "wrong", ""] {
-            server.ask(token, line, "").expect_refusal(503, "busy");
+            server.request(token, line, "").expect_error(503, "busy");
         }
     }
-    assert_eq!(server.status("main", "GET /stream"), 503);
+    assert_eq!(server.request_status("main", "GET /stream"), 503);
     let mut consumer = Ws::accept(server.send("main", "GET /socket", &[], ""));
-    consumer.text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
+    consumer.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
     consumer.expect_close(1013);
     drop(consumer);
     let url = format!("http://{}", server.relay.address());
     let roster = Options::default().token("main").command().args(["roster", "--url", &url]).output().unwrap();
     assert!(String::from_utf8_lossy(&roster.stderr).contains("AEP_MAX_CONNECTIONS"), "{roster:?}");
-    assert_eq!(server.status("", "OPTIONS /events"), 204);
+    assert_eq!(server.request_status("", "OPTIONS /events"), 204);
 
-    let events = numbered("s", 0..3);
-    for (token, event) in ["main", &user("ann")].into_iter().zip(&events) {
-        let response = server.ask(token, "POST /events", event);
-        assert!(response.status == 202 && response.closes(), "{response:?}");
+    let events = numbered_events("s", 0..3);
+    for (token, event) in ["main", &user_token("ann")].into_iter().zip(&events) {
+        let response = server.request(token, "POST /events", event);
+        assert!(response.status == 202 && response.closes_connection(), "{response:?}");
     }
-    assert_eq!(server.status(&user("ann"), "GET /history"), 200);
-    let mut worker = server.send(&user("ann"), "GET /aep/events?session_id=w", &[], "");
-    assert_eq!(worker.response_head().status, 200);
+    assert_eq!(server.request_status(&user_token("ann"), "GET /history"), 200);
+    let mut worker = server.send(&user_token("ann"), "GET /aep/events?session_id=w", &[], "");
+    assert_eq!(worker.read_response_head().status, 200);
     let task = envelope("task.submitted", "t1", json!({}));
-    assert_eq!(server.ask(&user("ann"), "POST /aep/events?session_id=w", &task).status, 202);
-    let mut agent = server.socket(&user("bob"), "a");
-    agent.text(&events[2]);
-    agent.sync();
+    assert_eq!(server.request(&user_token("ann"), "POST /aep/events?session_id=w", &task).status, 202);
+    let mut agent = server.open_websocket(&user_token("bob"), "a");
+    agent.send_text(&events[2]);
+    agent.sync_with_ping();
     viewers.iter_mut().for_each(|viewer| viewer.expect(&events));
 }
 
 #[test]
 fn the_publishers_reserve_is_limited_and_is_freed() {
-    let server = Guarded::with(Files::new(), &format!("max-connections = 8\n{HS256}"), |options| {
+    let server = AuthRelay::start_with(AuthFiles::new(), &format!("max-connections = 8\n{HS256}"), |options| {
         options.env("AEP_CORES", 1);
     });
-    let mut agents: Vec<_> = (0..8).map(|_| server.socket(&user("eve"), "a")).collect();
-    agents.extend((0..16).map(|_| server.socket(&user("ann"), "a")));
-    server.ask(&user("ann"), "GET /socket", "").expect_refusal(503, "busy");
-    agents.extend((0..16).map(|_| server.socket(&user("eve"), "a")));
-    server.ask(&user("bob"), "GET /socket", "").expect_refusal(503, "busy");
+    let mut agents: Vec<_> = (0..8).map(|_| server.open_websocket(&user_token("eve"), "a")).collect();
+    agents.extend((0..16).map(|_| server.open_websocket(&user_token("ann"), "a")));
+    server.request(&user_token("ann"), "GET /socket", "").expect_error(503, "busy");
+    agents.extend((0..16).map(|_| server.open_websocket(&user_token("eve"), "a")));
+    server.request(&user_token("bob"), "GET /socket", "").expect_error(503, "busy");
     // A core closes its oldest guest when it has 256, which must not hit an admitted agent.
     let refused: Vec<_> = (0..300).map(|_| Http::connect(&server.relay)).collect();
-    refused.into_iter().for_each(|mut http| assert_eq!(http.response().status, 503));
-    agents.iter_mut().for_each(Ws::sync);
+    refused.into_iter().for_each(|mut http| assert_eq!(http.read_response().status, 503));
+    agents.iter_mut().for_each(Ws::sync_with_ping);
     agents.pop();
-    wait_until("the place is free", || server.status(&user("bob"), "GET /socket") == 101);
+    wait_until("the place is free", || server.request_status(&user_token("bob"), "GET /socket") == 101);
 }

@@ -11,7 +11,6 @@ mod fixture;
 mod grants;
 mod issuer;
 mod keys;
-mod lifetime;
 mod limits;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
@@ -20,9 +19,9 @@ mod nats;
 mod oidc;
 mod origins;
 mod placeholders;
+mod provider_recipes;
 mod providers;
 mod questions;
-mod recipes;
 mod renewal;
 mod rules;
 mod settings;
@@ -32,6 +31,7 @@ mod support;
 mod teams;
 mod tenants;
 mod throttling;
+mod token_expiry;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../interop/tool.rs"]
 mod tool;

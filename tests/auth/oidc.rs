@@ -25,7 +25,7 @@ grants = { publish = [{ session = "{sub}/*" }] }
 struct OpenIdProvider {
     urls: Value,
     _program: Program,
-    _files: Files,
+    _files: AuthFiles,
 }
 
 impl OpenIdProvider {
@@ -33,13 +33,14 @@ impl OpenIdProvider {
         let modules = PathBuf::from(require::variable("AEP_OIDC_MODULES", "oidc-provider"));
         let node = require::program("node");
         // Node.js looks for imports only beside the script and above it.
-        let (files, Certificate { cert, key }) = (Files::new(), Certificate::shared());
+        let (files, Certificate { cert, key }) = (AuthFiles::new(), Certificate::shared());
         std::os::unix::fs::symlink(modules.canonicalize().unwrap(), files.0.join("node_modules")).unwrap();
         std::fs::write(files.0.join("provider.mjs"), include_str!("provider.mjs")).unwrap();
         let mut command = Command::new(node);
-        command.arg(files.0.join("provider.mjs")).args([cert, key]).env("NODE_EXTRA_CA_CERTS", Certificate::ca());
+        command.arg(files.0.join("provider.mjs")).args([cert, key]).env("NODE_EXTRA_CA_CERTS", Certificate::ca_path());
         let mut program = Program::start(&mut command);
-        let urls = std::iter::repeat_with(|| program.line()).find_map(|line| serde_json::from_str(&line).ok()).unwrap();
+        let urls =
+            std::iter::repeat_with(|| program.expect_line()).find_map(|line| serde_json::from_str(&line).ok()).unwrap();
         Self { urls, _program: program, _files: files }
     }
 
@@ -47,14 +48,14 @@ impl OpenIdProvider {
         self.urls[name].as_str().unwrap()
     }
 
-    fn control(&self, path: &str) -> String {
-        let mut http = Http::to(self.url("control").parse().unwrap());
+    fn send_control_request(&self, path: &str) -> String {
+        let mut http = Http::connect_to(self.url("control").parse().unwrap());
         http.send(request("GET", path, &[], b""));
-        http.response().text()
+        http.read_response().text()
     }
 
     fn token(&self, client: &str) -> String {
-        self.control(&format!("/token/{client}"))
+        self.send_control_request(&format!("/token/{client}"))
     }
 
     fn config(&self, settings: &str) -> String {
@@ -62,17 +63,20 @@ impl OpenIdProvider {
     }
 }
 
-fn private_ca() -> String {
-    format!("ca-file = '{}'\n", Certificate::ca().display())
+fn private_ca_config() -> String {
+    format!("ca-file = '{}'\n", Certificate::ca_path().display())
 }
 
 #[test]
 #[ignore = "needs openssl and oidc-provider"]
 fn group_rules_apply_and_open_streams_survive_a_key_rotation() {
     let provider = OpenIdProvider::start();
-    let server = Guarded::start(&provider.config(&private_ca()));
+    let server = AuthRelay::start(&provider.config(&private_ca_config()));
     let [payments, search, stranger] = ["payments", "search", "stranger"].map(|client| provider.token(client));
-    assert_eq!([&payments, &search, &stranger].map(|token| server.status(token, "GET /stream")), [200, 403, 401]);
+    assert_eq!(
+        [&payments, &search, &stranger].map(|token| server.request_status(token, "GET /stream")),
+        [200, 403, 401]
+    );
     let sessions = ["pay-0", "search/0", "payments/0"];
     assert_eq!(sessions.map(|session| server.may_publish(&payments, session)), [true, false, true]);
     assert_eq!(sessions.map(|session| server.may_publish(&search, session)), [false, true, false]);
@@ -80,18 +84,18 @@ fn group_rules_apply_and_open_streams_survive_a_key_rotation() {
     assert!(status == 0 && text.contains("rule 1: no match") && text.contains("rule 2: matches"), "{text}");
 
     let events = [1, 2].map(|seq| event("pay-1", seq).build());
-    let mut old_stream = server.stream(&payments, &[]);
-    provider.control("/add-key");
+    let mut old_stream = server.open_stream(&payments, &[]);
+    provider.send_control_request("/add-key");
     let renewed = provider.token("payments");
     assert_ne!(renewed.split('.').next(), payments.split('.').next(), "the header names the new key");
-    let mut new_stream = server.stream(&renewed, &[]);
-    assert_eq!(server.ask(&payments, "POST /events", &events[0]).status, 202);
+    let mut new_stream = server.open_stream(&renewed, &[]);
+    assert_eq!(server.request(&payments, "POST /events", &events[0]).status, 202);
     old_stream.expect(&events[..1]);
 
-    provider.control("/drop-old-keys");
+    provider.send_control_request("/drop-old-keys");
     server.relay.signal("HUP");
-    assert_eq!(old_stream.comment(), "token-revoked");
-    assert_eq!(server.ask(&renewed, "POST /events", &events[1]).status, 202);
+    assert_eq!(old_stream.next_comment(), "token-revoked");
+    assert_eq!(server.request(&renewed, "POST /events", &events[1]).status, 202);
     new_stream.expect(&events);
     assert_eq!(server.replay(&renewed, r#"[{"session":"pay-1","seq":1}]"#), events[1..]);
 }
@@ -100,22 +104,23 @@ fn group_rules_apply_and_open_streams_survive_a_key_rotation() {
 #[ignore = "needs openssl and oidc-provider"]
 fn keys_are_fetched_with_a_private_ca_a_proxy_and_a_bearer_token_that_changes() {
     let provider = OpenIdProvider::start();
-    provider.control("/guard/secret-one");
-    let server = Guarded::start(&provider.config(""));
+    provider.send_control_request("/guard/secret-one");
+    let server = AuthRelay::start(&provider.config(""));
     let await_log = |text| wait_until(text, || server.relay.stderr().contains(text));
     await_log("invalid peer certificate");
-    server.reload(&provider.config(&private_ca()));
+    server.reload(&provider.config(&private_ca_config()));
     await_log("HTTP status 401");
-    assert_eq!(server.status(&provider.token("payments"), "GET /stream"), 503);
-    assert_eq!(provider.control("/tunnels"), "0");
+    assert_eq!(server.request_status(&provider.token("payments"), "GET /stream"), 503);
+    assert_eq!(provider.send_control_request("/tunnels"), "0");
 
-    let settings = format!("{}proxy = '{}'\nbearer-token-file = 'DIR/one'\n", private_ca(), provider.url("proxy"));
-    let server = Guarded::start(&provider.config(&settings));
+    let settings =
+        format!("{}proxy = '{}'\nbearer-token-file = 'DIR/one'\n", private_ca_config(), provider.url("proxy"));
+    let server = AuthRelay::start(&provider.config(&settings));
     wait_until("the keys are loaded", || server.relay.stderr().contains("loaded new JWT verification keys"));
-    assert_eq!(provider.control("/tunnels"), "2");
-    provider.control("/guard/renewed");
+    assert_eq!(provider.send_control_request("/tunnels"), "2");
+    provider.send_control_request("/guard/renewed");
     std::fs::write(server.files.0.join("one"), "renewed\n").unwrap();
-    provider.control("/add-key");
-    assert_eq!(server.status(&provider.token("payments"), "GET /stream"), 200);
+    provider.send_control_request("/add-key");
+    assert_eq!(server.request_status(&provider.token("payments"), "GET /stream"), 200);
     assert!(!["secret-one", "renewed", ":pass"].iter().any(|secret| server.relay.stderr().contains(secret)));
 }

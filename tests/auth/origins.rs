@@ -45,14 +45,14 @@ const ROUTES: &[&str] = &[
     "POST /api/logout",
 ];
 
-fn start(settings: &str) -> Guarded {
-    Guarded::start(&format!("{settings}\nsessions = true\ndevices = true\n{HS256}devices = true"))
+fn start(settings: &str) -> AuthRelay {
+    AuthRelay::start(&format!("{settings}\nsessions = true\ndevices = true\n{HS256}devices = true"))
 }
 
 /// Returns a new JWT that may do everything.
 fn user_token() -> String {
     let grants = json!({"read": true, "publish": true, "command": true, "inspect": true, "tenant": true});
-    signed(json!({"aep": grants, "jti": now().to_string()}))
+    signed_token(json!({"aep": grants, "jti": now().to_string()}))
 }
 
 /// Sends a request with exactly these headers, and [`HOST`] unless they have a `Host`. An empty token sends none.
@@ -67,8 +67,8 @@ fn send(mut http: Http, token: &str, line: &str, headers: &[(&str, &str)]) -> Ht
     http
 }
 
-fn status(server: &Guarded, token: &str, line: &str, headers: &[(&str, &str)]) -> u16 {
-    send(Http::connect(&server.relay), token, line, headers).response_head().status
+fn request_status(server: &AuthRelay, token: &str, line: &str, headers: &[(&str, &str)]) -> u16 {
+    send(Http::connect(&server.relay), token, line, headers).read_response_head().status
 }
 
 #[test]
@@ -84,18 +84,18 @@ fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
     for line in ROUTES {
         let token = user_token();
         for headers in foreign {
-            assert_eq!(status(&server, &token, line, headers), 403, "{line} {headers:?}");
+            assert_eq!(request_status(&server, &token, line, headers), 403, "{line} {headers:?}");
             let guess = format!("{line}?access_token=guess&page_key=guess");
-            assert!(matches!(status(&server, &token, &guess, headers), 401 | 403), "{guess} {headers:?}");
+            assert!(matches!(request_status(&server, &token, &guess, headers), 401 | 403), "{guess} {headers:?}");
         }
-        assert_eq!(status(&server, "", line, &[]), 401, "{line} exists and needs a token");
-        assert!(!matches!(status(&server, &token, line, &[OWN, COOKIE]), 401 | 403), "{line}");
+        assert_eq!(request_status(&server, "", line, &[]), 401, "{line} exists and needs a token");
+        assert!(!matches!(request_status(&server, &token, line, &[OWN, COOKIE]), 401 | 403), "{line}");
     }
-    let get = |line| send(Http::connect(&server.relay), &user_token(), line, &[OTHER, COOKIE]).response();
-    let refusal = get("GET /history").expect_refusal(403, "forbidden-origin");
+    let get = |line| send(Http::connect(&server.relay), &user_token(), line, &[OTHER, COOKIE]).read_response();
+    let refusal = get("GET /history").expect_error(403, "forbidden-origin");
     assert!(refusal["detail"].as_str().unwrap().contains("AEP_ORIGINS"), "{refusal}");
     let health = get("GET /healthz");
-    assert_eq!((health.json(), health.field("aep-page-key")), (json!({"ok": true}), None));
+    assert_eq!((health.json(), health.header("aep-page-key")), (json!({"ok": true}), None));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
     for (headers, expected) in cases {
         for line in ["GET /socket", "GET /devices/socket"] {
             let headers = [headers, &[("X-Client-Type", "desktop")]].concat();
-            assert_eq!(status(&server, &token, line, &headers), expected, "{line} {headers:?}");
+            assert_eq!(request_status(&server, &token, line, &headers), expected, "{line} {headers:?}");
         }
     }
 }
@@ -144,15 +144,15 @@ fn a_page_of_another_origin_gets_the_grants_of_its_own_token() {
     let (server, user) = (start(""), user_token());
     let fetch = [OTHER, BROWSER, SAME_SITE, ("Sec-Fetch-Mode", "cors")];
     for line in ROUTES.iter().filter(|line| !line.contains("/socket")) {
-        assert!(!matches!(status(&server, &user_token(), line, &fetch), 401 | 403), "{line}");
+        assert!(!matches!(request_status(&server, &user_token(), line, &fetch), 401 | 403), "{line}");
     }
-    let reader = granting(json!({"read": true}));
+    let reader = token_with_grants(json!({"read": true}));
     // The browser sends the cookie with or without a proxy that turns it into a header.
     for added in ["", &user] {
         for (path, expected) in [("/socket", 101), ("/devices/socket", 101), ("/stream", 200), ("/metrics", 403)] {
             let line = format!("GET {path}?access_token={reader}");
             let headers = [OTHER, COOKIE, BROWSER, ("X-Client-Type", "desktop")];
-            assert_eq!(status(&server, added, &line, &headers), expected, "{path}");
+            assert_eq!(request_status(&server, added, &line, &headers), expected, "{path}");
         }
     }
 }
@@ -160,13 +160,17 @@ fn a_page_of_another_origin_gets_the_grants_of_its_own_token() {
 #[test]
 fn the_page_key_identifies_the_relays_own_page_if_a_proxy_rewrites_the_host() {
     let (server, token) = (start(""), user_token());
-    let health = send(Http::connect(&server.relay), &token, "GET /healthz", &[COOKIE]).response();
-    assert_eq!(health.field("access-control-expose-headers"), None);
-    let line = format!("GET /socket?page_key={}", health.field("aep-page-key").unwrap());
+    let health = send(Http::connect(&server.relay), &token, "GET /healthz", &[COOKIE]).read_response();
+    assert_eq!(health.header("access-control-expose-headers"), None);
+    let line = format!("GET /socket?page_key={}", health.header("aep-page-key").unwrap());
     let headers = [OWN, COOKIE, BROWSER, ("Host", "127.0.0.1:8787")];
-    assert_eq!(status(&server, &token, "GET /socket", &headers), 403);
-    assert_eq!(status(&server, &token, &line, &headers), 101);
-    assert_eq!(status(&server, &signed(json!({"sub": "bob"})), &line, &headers), 403, "the key is another user's");
+    assert_eq!(request_status(&server, &token, "GET /socket", &headers), 403);
+    assert_eq!(request_status(&server, &token, &line, &headers), 101);
+    assert_eq!(
+        request_status(&server, &signed_token(json!({"sub": "bob"})), &line, &headers),
+        403,
+        "the key is another user's"
+    );
 }
 
 #[test]
@@ -174,7 +178,7 @@ fn a_link_from_another_site_opens_data_but_no_frame_or_session_stream() {
     let (server, token) = (start(""), user_token());
     let open = |line, destination| {
         let headers = [COOKIE, SAME_SITE, ("Sec-Fetch-Mode", "navigate"), ("Sec-Fetch-Dest", destination)];
-        status(&server, &token, line, &headers)
+        request_status(&server, &token, line, &headers)
     };
     assert_eq!([open("GET /history", "document"), open("GET /history", "iframe")], [200, 403]);
     assert_eq!([open("GET /aep/events", "document"), open("POST /api/logout", "document")], [403, 403]);
@@ -201,8 +205,8 @@ fn an_image_or_a_prefetch_cannot_open_a_session_stream() {
     ];
     for (index, (headers, expected)) in cases.into_iter().enumerate() {
         let line = format!("GET /aep/events?session_id=s{index}");
-        assert_eq!(status(&server, &token, &line, headers), expected, "{headers:?}");
-        assert_eq!(status(&server, &token, "GET /history", headers), 200, "{headers:?}");
+        assert_eq!(request_status(&server, &token, &line, headers), expected, "{headers:?}");
+        assert_eq!(request_status(&server, &token, "GET /history", headers), 200, "{headers:?}");
     }
 }
 
@@ -218,14 +222,14 @@ fn a_page_can_post_json_through_a_plain_http_proxy_that_reports_no_port() {
     ];
     for (origin, kind, is_refused) in cases {
         let headers = [("Origin", origin), ("Content-Type", kind), COOKIE, BROWSER];
-        assert_eq!(status(&server, &token, "POST /events", &headers) == 403, is_refused, "{origin} {kind}");
+        assert_eq!(request_status(&server, &token, "POST /events", &headers) == 403, is_refused, "{origin} {kind}");
     }
 }
 
 #[test]
 fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
     let (server, token) = (start("origins = 'https://relay.example'"), user_token());
-    let open = |headers: &[(&str, &str)]| status(&server, &token, "GET /aep/events?session_id=s", headers);
+    let open = |headers: &[(&str, &str)]| request_status(&server, &token, "GET /aep/events?session_id=s", headers);
     assert_eq!(open(&[OTHER, BROWSER, SAME_SITE, ("Sec-Fetch-Mode", "cors")]), 403);
     assert_eq!(open(&[OTHER]), 200, "a program may send any origin");
 }
@@ -233,21 +237,21 @@ fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
 #[test]
 fn listed_origins_and_relays_without_a_token_are_not_restricted() {
     let (server, token) = (start("origins = 'https://relay.example:8443'"), user_token());
-    assert_eq!(status(&server, &token, "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
-    assert_eq!(status(&server, &token, "GET /history", &[("Origin", "https://unlisted.example"), COOKIE]), 403);
-    assert_eq!(status(&Guarded::start(""), "added", "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
+    assert_eq!(request_status(&server, &token, "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
+    assert_eq!(request_status(&server, &token, "GET /history", &[("Origin", "https://unlisted.example"), COOKIE]), 403);
+    assert_eq!(request_status(&AuthRelay::start(""), "added", "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
 }
 
 #[test]
 fn the_shared_token_and_the_admin_token_are_protected_too() {
-    let server = Guarded::start("admin = 0\ntoken-file = 'DIR/one'\nadmin-token-file = 'DIR/two'");
-    assert_eq!(status(&server, "secret-one", "GET /socket", &[OTHER, COOKIE, BROWSER]), 403);
-    assert_eq!(status(&server, "added", "GET /socket?access_token=secret-one", &[OTHER, COOKIE, BROWSER]), 101);
+    let server = AuthRelay::start("admin = 0\ntoken-file = 'DIR/one'\nadmin-token-file = 'DIR/two'");
+    assert_eq!(request_status(&server, "secret-one", "GET /socket", &[OTHER, COOKIE, BROWSER]), 403);
+    assert_eq!(request_status(&server, "added", "GET /socket?access_token=secret-one", &[OTHER, COOKIE, BROWSER]), 101);
 
     let local = ("Host", "localhost");
     let ask = |line, headers: &[(&str, &str)]| {
-        send(Http::to(server.relay.admin_address()), "secret-two", line, &[headers, &[local]].concat())
-            .response_head()
+        send(Http::connect_to(server.relay.admin_address()), "secret-two", line, &[headers, &[local]].concat())
+            .read_response_head()
             .status
     };
     assert_eq!(ask("GET /state", &[("Origin", "http://localhost"), COOKIE, ("Sec-Fetch-Site", "same-origin")]), 200);

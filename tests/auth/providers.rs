@@ -12,7 +12,7 @@ use crate::issuer::EdKey;
 use crate::support::*;
 
 /// Returns the output of `tokens.py`.
-fn pyjwt() -> &'static Value {
+fn pyjwt_output() -> &'static Value {
     static MADE: LazyLock<Value> = LazyLock::new(|| {
         let mut python = Command::new(require::python(&["jwt", "cryptography"]));
         let output = python.args(["-c", include_str!("tokens.py")]).output().unwrap();
@@ -27,9 +27,9 @@ fn text(value: &Value) -> &str {
 }
 
 /// A JWKS endpoint that responds only when the test tells it to.
-struct Provider(TcpListener);
+struct JwksEndpoint(TcpListener);
 
-impl Provider {
+impl JwksEndpoint {
     /// Returns it with the configuration that names it.
     fn start() -> (Self, String) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -38,7 +38,7 @@ impl Provider {
         (Self(listener), HS256.replace("secret-file = 'DIR/secret'", &source))
     }
 
-    fn request(&self) -> TcpStream {
+    fn accept_request(&self) -> TcpStream {
         let mut accepted = None;
         wait_until("the relay fetches the keys", || {
             accepted = self.0.accept().ok();
@@ -51,21 +51,21 @@ impl Provider {
 
     fn serve<'a>(&self, keys: impl IntoIterator<Item = &'a Value>) {
         let body = json!({"keys": Vec::from_iter(keys)}).to_string();
-        write!(self.request(), "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        write!(self.accept_request(), "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
     }
 }
 
 #[test]
 #[ignore = "needs Python"]
-fn every_surface_refuses_every_bad_token() {
-    let made = pyjwt();
-    let files = Files::new();
+fn every_endpoint_rejects_every_bad_token() {
+    let made = pyjwt_output();
+    let files = AuthFiles::new();
     std::fs::write(files.0.join("secret"), text(&made["pem"])).unwrap();
     let jwt = HS256.replace("secret-file", "public-key-file");
     let config = format!(
         "sessions = true\ndevices = true\n{jwt}devices = true\nrevoked-subs = ['gone']\nrevoked-jtis = ['gone']"
     );
-    let server = Guarded::with(files, &config, |_| {});
+    let server = AuthRelay::start_with(files, &config, |_| {});
     // Subscriptions, commands and the roster all need `GET /socket`. `grants.rs` tests them with narrow grants.
     for (line, body, narrow, sufficient) in [
         ("POST /events", &*event("s", 1).build(), 403, 202),
@@ -87,7 +87,7 @@ fn every_surface_refuses_every_bad_token() {
         ("GET /api/devices", "", 401, 200),
         ("GET /devices/socket", "", 401, 101),
     ] {
-        let status = |token| server.send(text(token), line, &[], body).response_head().status;
+        let status = |token| server.send(text(token), line, &[], body).read_response_head().status;
         for (name, token) in made["invalid"].as_object().unwrap() {
             assert_eq!(status(token), 401, "{line}: {name}");
         }
@@ -100,7 +100,7 @@ fn every_surface_refuses_every_bad_token() {
             );
         }
     }
-    let health = |token| server.ask(text(token), "GET /healthz", "").json();
+    let health = |token| server.request(text(token), "GET /healthz", "").json();
     for token in made["invalid"].as_object().unwrap().values() {
         assert_eq!(health(token), json!({"ok": true}));
     }
@@ -113,19 +113,19 @@ fn every_surface_refuses_every_bad_token() {
 #[test]
 #[ignore = "needs Python"]
 fn an_unknown_kid_causes_one_fetch_that_rotates_the_keys() {
-    let made = pyjwt();
-    let (provider, config) = Provider::start();
-    let server = Guarded::start(&config);
+    let made = pyjwt_output();
+    let (provider, config) = JwksEndpoint::start();
+    let server = AuthRelay::start(&config);
     let mut keys = made["jwk"].as_object().unwrap().clone();
     let odd = [json!({"kty": "oct", "k": "c2VjcmV0"}), json!({"kty": "RSA", "alg": "RSA-OAEP"})];
     provider.serve(odd.iter().chain(&keys.remove("EdDSA")));
-    let mut old = server.stream(text(&made["valid"]["EdDSA"]), &[]);
+    let mut old = server.open_stream(text(&made["valid"]["EdDSA"]), &[]);
 
     let mut waiting = server.send(text(&made["valid"]["ES256"]), "GET /stream", &[], "");
     provider.serve(keys.values());
-    assert_eq!(waiting.response_head().status, 200);
-    assert_eq!(old.comment(), "token-revoked");
-    let status = |token| server.status(text(token), "GET /stream");
+    assert_eq!(waiting.read_response_head().status, 200);
+    assert_eq!(old.next_comment(), "token-revoked");
+    let status = |token| server.request_status(text(token), "GET /stream");
     for algorithm in keys.keys() {
         assert_eq!([&made["valid"][algorithm], &made["altered"][algorithm]].map(status), [200, 401], "{algorithm}");
     }
@@ -142,33 +142,33 @@ fn an_unknown_kid_causes_one_fetch_that_rotates_the_keys() {
 #[test]
 #[ignore = "needs Python"]
 fn a_failing_provider_neither_delays_nor_invalidates_known_keys() {
-    let made = pyjwt();
-    let (provider, config) = Provider::start();
-    let server = Guarded::with(Files::new(), &config, |options| _ = options.token("sesame"));
+    let made = pyjwt_output();
+    let (provider, config) = JwksEndpoint::start();
+    let server = AuthRelay::start_with(AuthFiles::new(), &config, |options| _ = options.token("sesame"));
     provider.serve(made["jwk"].as_object().unwrap().values());
     let mut waiting = server.send(text(&made["invalid"]["unknown key"]), "GET /stream", &[], "");
-    let stalled = provider.request();
+    let stalled = provider.accept_request();
     let failures = || server.relay.metric("jwks_failures_total", "");
-    assert_eq!((server.status(text(&made["valid"]["ES256"]), "GET /stream"), failures()), (200, 0));
+    assert_eq!((server.request_status(text(&made["valid"]["ES256"]), "GET /stream"), failures()), (200, 0));
     drop(stalled);
-    assert_eq!(waiting.response().status, 503);
-    assert_eq!((server.status(text(&made["valid"]["RS256"]), "GET /stream"), failures()), (200, 1));
+    assert_eq!(waiting.read_response().status, 503);
+    assert_eq!((server.request_status(text(&made["valid"]["RS256"]), "GET /stream"), failures()), (200, 1));
     wait_until("the failure is logged", || server.relay.stderr().contains("verified with the previously fetched keys"));
 }
 
 #[test]
 fn a_token_that_cannot_be_verified_yet_gets_503() {
     for drains in [false, true] {
-        let (provider, config) = Provider::start();
-        let mut server = Guarded::start(&format!("drain-time = 2\n{config}"));
-        drop(provider.request());
+        let (provider, config) = JwksEndpoint::start();
+        let mut server = AuthRelay::start(&format!("drain-time = 2\n{config}"));
+        drop(provider.accept_request());
         let token = EdKey::new(None).sign(&json!({"iss": "issuer", "exp": now() + 600.0}));
         let mut waiting = server.send(&token, "GET /stream", &[], "");
-        let _stalled = Some(provider.request()).filter(|_| drains);
+        let _stalled = Some(provider.accept_request()).filter(|_| drains);
         if drains {
             server.relay.signal("TERM");
         }
-        waiting.response().expect_refusal(503, if drains { "draining" } else { "busy" });
+        waiting.read_response().expect_error(503, if drains { "draining" } else { "busy" });
         drop(waiting);
         assert!(!drains || server.relay.exit_status().success());
     }

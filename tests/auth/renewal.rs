@@ -11,7 +11,7 @@ use crate::support::*;
 #[test]
 #[ignore = "needs openssl"]
 fn unusable_files_keep_their_content_and_stop_no_other_renewal() {
-    let (files, issuer) = (Files::new(), Issuer::start(&[]));
+    let (files, issuer) = (AuthFiles::new(), Issuer::start(&[]));
     let directory = files.0.clone();
     let write = |name: &str, content: &str| fs::write(directory.join(name), content).unwrap();
     let [withdrawn, kept] = [Some("k1"), Some("k2")].map(EdKey::new);
@@ -23,19 +23,21 @@ fn unusable_files_keep_their_content_and_stop_no_other_renewal() {
     let config = format!(
         "token-file = 'DIR/full'\n{}{}bearer-token-file = 'DIR/bearer'\n{}\
          [[auth.jwt]]\nissuer = 'file'\naudience = 'relay'\njwks-file = 'DIR/keys'\n",
-        ["one", "two", "busy"].map(|name| named(name, "inspect = true")).concat(),
+        ["one", "two", "busy"].map(|name| named_token_config(name, "inspect = true")).concat(),
         issuer.config(),
         HS256.replace("[auth.jwt]", "[[auth.jwt]]"),
     );
-    let server = Guarded::with(files, &config, |options| _ = options.tls(&served).timeout_ms("RENEWAL_POLL", 500));
+    let server =
+        AuthRelay::start_with(files, &config, |options| _ = options.tls(&served).timeout_ms("RENEWAL_POLL", 500));
     let metric = |name: &str| -> u64 {
-        let text = server.ask("secret-full", "GET /metrics", "").text();
+        let text = server.request("secret-full", "GET /metrics", "").text();
         let samples = text.lines().filter(|line| line.starts_with(&format!("aep_relay_{name}")));
         samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
     };
-    let works = |token: &str| server.status(token, "GET /metrics") == 200;
-    let claims = changed(issuer.claims(), json!({"iss": "file", "aep": {"inspect": true}}));
-    let mut stream = server.stream(&withdrawn.sign(&changed(claims.clone(), json!({"aep": {"read": true}}))), &[]);
+    let works = |token: &str| server.request_status(token, "GET /metrics") == 200;
+    let claims = with_changes(issuer.claims(), json!({"iss": "file", "aep": {"inspect": true}}));
+    let mut stream =
+        server.open_stream(&withdrawn.sign(&with_changes(claims.clone(), json!({"aep": {"read": true}}))), &[]);
     let first_expiry = metric("tls_certificate_expiry_seconds");
 
     fs::remove_file(directory.join("one")).unwrap();
@@ -52,9 +54,9 @@ fn unusable_files_keep_their_content_and_stop_no_other_renewal() {
             && metric("tls_certificate_expiry_seconds") > first_expiry
             && works("replaced-two")
     });
-    assert_eq!(stream.comment(), "token-revoked");
+    assert_eq!(stream.next_comment(), "token-revoked");
     assert_eq!(["secret-two", &withdrawn.sign(&claims)].map(works), [false; 2]);
-    assert_eq!(["secret-one", &kept.sign(&claims), &granting(json!({"inspect": true}))].map(works), [true; 3]);
+    assert_eq!(["secret-one", &kept.sign(&claims), &token_with_grants(json!({"inspect": true}))].map(works), [true; 3]);
 
     // The metric counts the files that are still unusable after each repair.
     write("one", "repaired-one");

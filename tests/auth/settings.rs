@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::fixture::*;
 use crate::support::*;
 
-pub fn run(files: &Files, arguments: &[&str]) -> (i32, String) {
+pub fn run(files: &AuthFiles, arguments: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
     let output = command.env_clear().args(arguments).arg("--config").arg(files.0.join("relay.toml")).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
@@ -15,18 +15,18 @@ pub fn run(files: &Files, arguments: &[&str]) -> (i32, String) {
 
 #[test]
 fn mistakes_in_the_configuration_stop_the_start() {
-    let files = Files::new();
+    let files = AuthFiles::new();
     std::fs::write(files.0.join("jwks"), r#"{"keys":[{"kty":"RSA","n":"AQAB","e":"AQAB"}]}"#).unwrap();
     let remote = HS256.replace("secret-file = 'DIR/secret'", "jwks-url = 'https://127.0.0.1:1/keys'");
     let rule = |text| format!("{HS256}[[auth.jwt.rule]]\n{text}");
     for (config, message) in [
-        (named("one", "raed = true"), ":4: unknown key raed"),
-        (named("one", "read = [{ capture = 'meta' }]"), "capture must be"),
-        (named("one", "read = true\ngrants = {}"), "permissions are given twice"),
-        (named("one", r#"grants = '{"read":false,"read":true}'"#), "repeated"),
-        (named("missing", ""), "No such file"),
-        (named("one", "").repeat(2), "same token"),
-        (format!("token-file = 'DIR/one'\n{}", named("one", "")), "equals AEP_TOKEN"),
+        (named_token_config("one", "raed = true"), ":4: unknown key raed"),
+        (named_token_config("one", "read = [{ capture = 'meta' }]"), "capture must be"),
+        (named_token_config("one", "read = true\ngrants = {}"), "permissions are given twice"),
+        (named_token_config("one", r#"grants = '{"read":false,"read":true}'"#), "repeated"),
+        (named_token_config("missing", ""), "No such file"),
+        (named_token_config("one", "").repeat(2), "same token"),
+        (format!("token-file = 'DIR/one'\n{}", named_token_config("one", "")), "equals AEP_TOKEN"),
         (format!("{HS256}public-key-file = 'DIR/one'"), "exactly one"),
         (format!("{HS256}revoked-subs = 'ann'"), "list of strings"),
         (HS256.replace("/secret", "/one"), "at least 32 bytes"),
@@ -51,9 +51,9 @@ fn mistakes_in_the_configuration_stop_the_start() {
         (rule("grants.read = [{ capture = '{level}' }]"), "rule 1: read: capture must be"),
         (rule("grants.publish = [{ session = '{sub' }]"), "rule 1: write {NAME}"),
         (rule("grants.publish = [{ agent = '{sub}*' }]"), "only at the end of a session"),
-        (named("one", "publish = [{ session = '*-pay' }]"), "only at the end of a session"),
+        (named_token_config("one", "publish = [{ session = '*-pay' }]"), "only at the end of a session"),
     ] {
-        files.config(&config);
+        files.write_config(&config);
         for argument in ["check-config", "--port=0"] {
             let (status, text) = run(&files, &[argument]);
             assert!(status == 2 && text.contains(message) && !text.contains("secret-one"), "{config}: {status} {text}");
@@ -63,8 +63,12 @@ fn mistakes_in_the_configuration_stop_the_start() {
 
 #[test]
 fn a_malformed_grant_invalidates_the_whole_token() {
-    let server = Guarded::start(&format!("{HS256}default-grants = {{ inspect = true }}"));
-    assert_eq!([signed(json!({})), granting(json!({}))].map(|token| server.status(&token, "GET /metrics")), [200, 403]);
+    let server = AuthRelay::start(&format!("{HS256}default-grants = {{ inspect = true }}"));
+    assert_eq!(
+        [signed_token(json!({})), token_with_grants(json!({}))]
+            .map(|token| server.request_status(&token, "GET /metrics")),
+        [200, 403]
+    );
     for grants in [
         json!(null),
         json!(true),
@@ -79,20 +83,20 @@ fn a_malformed_grant_invalidates_the_whole_token() {
         json!({"inspect": true, "command": {"session": "s"}}),
         json!({"inspect": true, "tenant": ""}),
     ] {
-        assert_eq!(server.status(&granting(grants.clone()), "GET /metrics"), 401, "{grants}");
+        assert_eq!(server.request_status(&token_with_grants(grants.clone()), "GET /metrics"), 401, "{grants}");
     }
 }
 
 #[test]
 fn a_signed_token_passes_inspection_and_works() {
-    let server = Guarded::start(HS256);
+    let server = AuthRelay::start(HS256);
     let run = |arguments: &[&str]| run(&server.files, arguments);
     let grants = json!({"read": [{"filter": {"session": "s".repeat(2000)}}]}).to_string();
     let (_, token) = run(&["token", "sign", "--sub", "ann", "--grants", &grants]);
-    assert_eq!(server.status(token.trim(), "GET /stream"), 200, "{token}");
+    assert_eq!(server.request_status(token.trim(), "GET /stream"), 200, "{token}");
     for (arguments, status, message) in [
         (&["token", "inspect", &token][..], 0, "valid: expires in"),
-        (&["token", "inspect", &signed(json!({"exp": 1}))], 1, "token-expired"),
+        (&["token", "inspect", &signed_token(json!({"exp": 1}))], 1, "token-expired"),
         (&["token", "inspect", "a.b.c"], 1, "not a JWT"),
         (&["token", "sign", "--sub", "ann", "--grants", r#"{"raed":true}"#], 1, "raed: unknown grant"),
     ] {
@@ -119,24 +123,24 @@ fn the_documented_recipes_work_together() {
     let blocks =
         include_str!("../../docs/guide/security.md").split("```").filter_map(|block| block.strip_prefix("toml\n"));
     let config: String = blocks.filter(|block| block.starts_with("[[auth.token]]")).collect();
-    let (files, names) = (Files::new(), ["coder", "dashboard", "approver"]);
+    let (files, names) = (AuthFiles::new(), ["coder", "dashboard", "approver"]);
     for name in names.into_iter().chain(["payments"]) {
         std::fs::write(files.0.join(format!("{name}.token")), name).unwrap();
     }
-    let server = Guarded::with(files, &config.replace("/etc/aep-relay", "DIR"), |_| {});
-    let [mut coder, mut dashboard, mut approver] = names.map(|name| server.socket(name, name));
+    let server = AuthRelay::start_with(files, &config.replace("/etc/aep-relay", "DIR"), |_| {});
+    let [mut coder, mut dashboard, mut approver] = names.map(|name| server.open_websocket(name, name));
     for frame in [r#"{"type":"subscribe"}"#, r#"{"type":"roster"}"#] {
-        coder.text(frame);
+        coder.send_text(frame);
         coder.expect_error("unauthorized");
     }
     dashboard.subscribe("x", "");
     approver.subscribe("x", "");
-    coder.text(event("s1", 1).agent("coder").kind("attention.requested").capture("full").build());
-    assert_eq!([&dashboard.json()["capture"], &approver.json()["capture"]], ["metadata", "full"]);
+    coder.send_text(event("s1", 1).agent("coder").kind("attention.requested").capture("full").build());
+    assert_eq!([&dashboard.read_json()["capture"], &approver.read_json()["capture"]], ["metadata", "full"]);
     let answer = command("control.attention.respond", "s1").build();
-    dashboard.text(&answer);
+    dashboard.send_text(&answer);
     dashboard.expect_error("unauthorized");
-    approver.text(&answer);
+    approver.send_text(&answer);
     coder.expect(&[answer]);
     assert_eq!(["pay-1", "s1"].map(|session| server.may_publish("payments", session)), [true, false]);
 }

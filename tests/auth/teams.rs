@@ -12,78 +12,78 @@ grants.read = [{ filter = { session = '{groups}-*' } }]
 grants.command = [{ session = '{groups}-*' }]
 ";
 
-fn token(team: &str) -> String {
-    signed(json!({"sub": team, "groups": [team]}))
+fn team_token(team: &str) -> String {
+    signed_token(json!({"sub": team, "groups": [team]}))
 }
 
-fn session(team: &str) -> String {
+fn team_session(team: &str) -> String {
     format!("{team}-run")
 }
 
 /// Connects each team's agent to `home`, and its other clients to `away`. Both agents have the same name.
-fn check_teams(home: &Guarded, away: &Guarded) {
-    let mut streams = TEAMS.map(|team| away.stream(&token(team), &[]));
-    let mut agents = TEAMS.map(|team| home.socket(&token(team), "coder"));
-    let events = TEAMS.map(|team| [1, 2].map(|seq| event(&session(team), seq).build()));
+fn check_teams(home: &AuthRelay, away: &AuthRelay) {
+    let mut streams = TEAMS.map(|team| away.open_stream(&team_token(team), &[]));
+    let mut agents = TEAMS.map(|team| home.open_websocket(&team_token(team), "coder"));
+    let events = TEAMS.map(|team| [1, 2].map(|seq| event(&team_session(team), seq).build()));
     let publish = |agents: &mut [Ws; 2], index: usize| {
         for (agent, events) in agents.iter_mut().zip(&events) {
-            agent.text(&events[index]);
-            agent.sync();
+            agent.send_text(&events[index]);
+            agent.sync_with_ping();
         }
     };
     publish(&mut agents, 0);
     // Each team tries to claim the other's session, and to overwrite its events or start a new epoch.
     for (own, other) in [(0, 1), (1, 0)] {
-        for forged in [event(&session(TEAMS[other]), 2), event(&session(TEAMS[other]), 1).epoch(9)] {
-            agents[own].text(forged.build());
+        for forged in [event(&team_session(TEAMS[other]), 2), event(&team_session(TEAMS[other]), 1).epoch(9)] {
+            agents[own].send_text(forged.build());
             agents[own].expect_error("unauthorized");
-            away.ask(&token(TEAMS[own]), "POST /events", &forged.build()).expect_refusal(403, "unauthorized");
+            away.request(&team_token(TEAMS[own]), "POST /events", &forged.build()).expect_error(403, "unauthorized");
         }
     }
     publish(&mut agents, 1);
 
-    let positions = json!(TEAMS.map(|team| json!({"session": session(team)}))).to_string();
+    let positions = json!(TEAMS.map(|team| json!({"session": team_session(team)}))).to_string();
     for (own, team) in TEAMS.into_iter().enumerate() {
         streams[own].expect(&events[own]);
         for from in ["all", &positions] {
-            assert_eq!(away.replay(&token(team), from), events[own]);
+            assert_eq!(away.replay(&team_token(team), from), events[own]);
         }
-        let filter = json!({"session": session(TEAMS[1 - own])}).to_string();
-        let mut asked = away.stream(&token(team), &[("filter", &filter), ("from", "all"), ("live", "0")]);
-        assert_eq!(asked.rest(), [Message::Comment("replay-complete".into())]);
+        let filter = json!({"session": team_session(TEAMS[1 - own])}).to_string();
+        let mut asked = away.open_stream(&team_token(team), &[("filter", &filter), ("from", "all"), ("live", "0")]);
+        assert_eq!(asked.remaining_messages(), [Message::Comment("replay-complete".into())]);
     }
     for (own, team) in TEAMS.into_iter().enumerate() {
-        let mut viewer = away.socket(&token(team), "viewer");
-        assert_eq!(roster(&mut viewer), [session(team)]);
-        viewer.text(command("control.cancel", &session(TEAMS[1 - own])).build());
+        let mut viewer = away.open_websocket(&team_token(team), "viewer");
+        assert_eq!(fetch_roster(&mut viewer), [team_session(team)]);
+        viewer.send_text(command("control.cancel", &team_session(TEAMS[1 - own])).build());
         viewer.expect_error("unauthorized");
         // This is the first thing that the team's agent and stream have received since their own events.
-        let cancel = [command("control.cancel", &session(team)).build()];
-        viewer.text(&cancel[0]);
+        let cancel = [command("control.cancel", &team_session(team)).build()];
+        viewer.send_text(&cancel[0]);
         agents[own].expect(&cancel);
         streams[own].expect(&cancel);
     }
-    agents.iter_mut().for_each(Ws::sync);
+    agents.iter_mut().for_each(Ws::sync_with_ping);
 }
 
 /// Returns the whole body of a stream that replays from a cursor.
-fn resume(server: &Guarded, team: &str, cursor: &str) -> String {
-    let mut http = server.send(&token(team), &format!("GET /stream?live=0&cursor={cursor}"), &[], "");
-    assert_eq!(http.response_head().status, 200);
-    String::from_utf8(std::iter::from_fn(|| http.chunk()).flatten().collect()).unwrap()
+fn resume(server: &AuthRelay, team: &str, cursor: &str) -> String {
+    let mut http = server.send(&team_token(team), &format!("GET /stream?live=0&cursor={cursor}"), &[], "");
+    assert_eq!(http.read_response_head().status, 200);
+    String::from_utf8(std::iter::from_fn(|| http.read_chunk()).flatten().collect()).unwrap()
 }
 
 /// Publishes to `home`, and reads from `away` through `/history` and cursors, including the other team's cursor.
-fn check_history_and_cursors(home: &Guarded, away: &Guarded) {
+fn check_history_and_cursors(home: &AuthRelay, away: &AuthRelay) {
     let history = |team, parameters: &[(&str, &str)]| {
-        let response = away.ask(&token(team), &query("GET /history", parameters), "");
+        let response = away.request(&team_token(team), &path_with_query("GET /history", parameters), "");
         assert_eq!(response.status, 200, "{}", response.text());
         response.json()
     };
-    let events = TEAMS.map(|team| [1, 2].map(|seq| event(&session(team), seq).build()));
+    let events = TEAMS.map(|team| [1, 2].map(|seq| event(&team_session(team), seq).build()));
     let publish = |index: usize| {
         for (team, events) in TEAMS.into_iter().zip(&events) {
-            assert_eq!(home.ask(&token(team), "POST /events", &events[index]).status, 202);
+            assert_eq!(home.request(&team_token(team), "POST /events", &events[index]).status, 202);
             wait_until("the event arrives", || history(team, &[])["sessions"][0]["events"] == index + 1);
         }
     };
@@ -92,7 +92,7 @@ fn check_history_and_cursors(home: &Guarded, away: &Guarded) {
     publish(1);
 
     for (own, team) in TEAMS.into_iter().enumerate() {
-        let (mine, theirs) = (session(team), session(TEAMS[1 - own]));
+        let (mine, theirs) = (team_session(team), team_session(TEAMS[1 - own]));
         let list = history(team, &[]);
         assert!(list["sessions"].as_array().unwrap().len() == 1 && list["sessions"][0]["session"] == mine, "{list}");
         assert_eq!(history(team, &[("session", &mine)])["events"].as_array().unwrap().len(), 2);
@@ -115,11 +115,11 @@ fn check_history_and_cursors(home: &Guarded, away: &Guarded) {
 }
 
 /// Checks that a client that may command a session finds it in the roster, whatever it may read.
-fn check_approvers(home: &Guarded, away: &Guarded) {
+fn check_approvers(home: &AuthRelay, away: &AuthRelay) {
     let _agents = ["ops-1", "dev-1"].map(|session| {
-        let mut agent = home.socket(&granting(json!({"publish": true})), "coder");
-        agent.text(event(session, 1).build());
-        agent.sync();
+        let mut agent = home.open_websocket(&token_with_grants(json!({"publish": true})), "coder");
+        agent.send_text(event(session, 1).build());
+        agent.sync_with_ping();
         agent
     });
     let (questions, kind) = (json!([{"filter": {"type": "attention.*"}}]), "control.attention.respond");
@@ -129,7 +129,7 @@ fn check_approvers(home: &Guarded, away: &Guarded) {
         (json!({"command": [{"session": "dev-1"}]}), &["dev-1"]),
         (json!({"read": questions}), &[]),
     ] {
-        let mut sessions = roster(&mut away.socket(&granting(grants.clone()), "approver"));
+        let mut sessions = fetch_roster(&mut away.open_websocket(&token_with_grants(grants.clone()), "approver"));
         sessions.sort_by_key(ToString::to_string);
         assert_eq!(sessions, expected, "{grants}");
     }
@@ -137,19 +137,19 @@ fn check_approvers(home: &Guarded, away: &Guarded) {
 
 #[test]
 fn teams_are_isolated_on_one_relay() {
-    let server = Guarded::start(&format!("{HS256}{RULES}"));
+    let server = AuthRelay::start(&format!("{HS256}{RULES}"));
     check_teams(&server, &server);
 }
 
 #[test]
 fn teams_are_isolated_in_history_and_cursors() {
-    let server = Guarded::start(&format!("{HS256}{RULES}"));
+    let server = AuthRelay::start(&format!("{HS256}{RULES}"));
     check_history_and_cursors(&server, &server);
 }
 
 #[test]
 fn the_roster_lists_the_sessions_that_a_token_may_command() {
-    let server = Guarded::start(HS256);
+    let server = AuthRelay::start(HS256);
     check_approvers(&server, &server);
 }
 
@@ -158,8 +158,10 @@ mod cluster {
     use super::*;
     use crate::nats::{Nats, configure};
 
-    fn start(nats: &Nats) -> Guarded {
-        Guarded::with(Files::new(), &format!("{HS256}{RULES}"), |options| configure(options, &nats.url(), &[]))
+    fn start(nats: &Nats) -> AuthRelay {
+        AuthRelay::start_with(AuthFiles::new(), &format!("{HS256}{RULES}"), |options| {
+            configure(options, &nats.url(), &[])
+        })
     }
 
     #[test]

@@ -7,18 +7,18 @@ use crate::support::*;
 
 #[test]
 fn a_tenant_sees_and_changes_only_its_own_data() {
-    let server = Guarded::start(&format!("sessions = true\n{HS256}"));
+    let server = AuthRelay::start(&format!("sessions = true\n{HS256}"));
     let [red, blue, both, all] = [json!("red"), json!("blue"), json!(["red", "blue"]), json!(true)]
-        .map(|tenant| granting(json!({"tenant": tenant, "inspect": true})));
-    let get = |token: &str, path: &str| server.ask(token, &format!("GET /aep/api/{path}"), "").json();
+        .map(|tenant| token_with_grants(json!({"tenant": tenant, "inspect": true})));
+    let get = |token: &str, path: &str| server.request(token, &format!("GET /aep/api/{path}"), "").json();
     // Each tenant gets one subscription, one pending delivery and one dead letter.
     let _streams = [("red", &red), ("blue", &blue)].map(|(name, token)| {
         let post = |kind, id: &str, payload| {
-            let response = server.ask(token, &format!("POST /aep/events?session_id={name}"), &envelope(kind, &format!("{name}-{id}"), payload));
+            let response = server.request(token, &format!("POST /aep/events?session_id={name}"), &envelope(kind, &format!("{name}-{id}"), payload));
             assert_eq!(response.json()["accepted"], 1, "{}", response.text());
         };
         let mut stream = server.send(token, &format!("GET /aep/events?session_id={name}"), &[], "");
-        assert_eq!(stream.response_head().status, 200);
+        assert_eq!(stream.read_response_head().status, 200);
         post("subscription.requested", "sub", json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
         post("task.submitted", "dead", json!({}));
         post("task.submitted", "pending", json!({}));
@@ -44,23 +44,23 @@ fn a_tenant_sees_and_changes_only_its_own_data() {
         (&red, "GET /aep/api/dlq?tenant_id=blue", 403),
         (&both, "GET /aep/api/dlq", 403),
         (&both, "GET /aep/api/dlq?tenant_id=blue", 200),
-        (&granting(json!({"tenant": "red"})), "GET /aep/api/dlq", 200),
-        (&granting(json!({"tenant": "red"})), "GET /aep/api/dlq?tenant_id=blue", 403),
-        (&granting(json!({"tenant": "red"})), "GET /aep/api/subscriptions", 403),
-        (&granting(json!({"tenant": "red"})), &format!("DELETE /aep/api/dlq/{letter}"), 404),
-        (&granting(json!({"inspect": true})), "GET /aep/api/dlq", 403),
+        (&token_with_grants(json!({"tenant": "red"})), "GET /aep/api/dlq", 200),
+        (&token_with_grants(json!({"tenant": "red"})), "GET /aep/api/dlq?tenant_id=blue", 403),
+        (&token_with_grants(json!({"tenant": "red"})), "GET /aep/api/subscriptions", 403),
+        (&token_with_grants(json!({"tenant": "red"})), &format!("DELETE /aep/api/dlq/{letter}"), 404),
+        (&token_with_grants(json!({"inspect": true})), "GET /aep/api/dlq", 403),
         (&red, &format!("POST /aep/api/dlq/{letter}/redrive?to=all"), 404),
         (&red, &format!("DELETE /aep/api/dlq/{letter}"), 404),
         (&red, &format!("DELETE /aep/api/subscriptions/{subscription}"), 404),
-        (&granting(json!({"tenant": "blue"})), &format!("DELETE /aep/api/dlq/{letter}"), 204),
+        (&token_with_grants(json!({"tenant": "blue"})), &format!("DELETE /aep/api/dlq/{letter}"), 204),
         (&blue, &format!("DELETE /aep/api/subscriptions/{subscription}"), 204),
     ] {
-        assert_eq!(server.status(token, line), status, "{line}");
+        assert_eq!(server.request_status(token, line), status, "{line}");
     }
     let letter = get(&red, "dlq")["records"][0]["id"].clone();
     assert_eq!(get(&red, "dlq?session_id=blue"), json!({"deadLettered": 0, "records": []}));
     let redrive = format!("POST /aep/api/dlq/{}/redrive", letter.as_str().unwrap());
-    assert_eq!(server.status(&granting(json!({"tenant": "red"})), &redrive), 202);
-    server.ask(&blue, "POST /aep/events?session_id=blue", &envelope("session.closed", "end", json!({})));
-    assert_eq!([&blue, &red].map(|token| server.status(token, "GET /aep/events?session_id=blue")), [410, 404]);
+    assert_eq!(server.request_status(&token_with_grants(json!({"tenant": "red"})), &redrive), 202);
+    server.request(&blue, "POST /aep/events?session_id=blue", &envelope("session.closed", "end", json!({})));
+    assert_eq!([&blue, &red].map(|token| server.request_status(token, "GET /aep/events?session_id=blue")), [410, 404]);
 }

@@ -14,8 +14,9 @@ const AGENTS: usize = 200;
 #[test]
 #[ignore = "needs Linux 5.15"]
 fn throttling_200_busy_agents_stays_within_the_memory_budget() {
-    let config = format!("memory = '96MiB'\n{}", named("one", "publish = true"));
-    let server = Guarded::with(Files::new(), &config, |options| _ = options.token("main").env("AEP_LOG", "info"));
+    let config = format!("memory = '96MiB'\n{}", named_token_config("one", "publish = true"));
+    let server =
+        AuthRelay::start_with(AuthFiles::new(), &config, |options| _ = options.token("main").env("AEP_LOG", "info"));
     let data = json!({"text": "x".repeat(16_000)}).to_string();
     let (must_stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
     let publish = |number: usize, mut agent: Ws| {
@@ -24,9 +25,9 @@ fn throttling_200_busy_agents_stays_within_the_memory_budget() {
             agent.send(&frame);
             sent.fetch_add(1, Ordering::Relaxed);
         }
-        agent.sync();
+        agent.sync_with_ping();
     };
-    let agents: Vec<_> = (0..AGENTS).map(|_| server.socket("secret-one", "a")).collect();
+    let agents: Vec<_> = (0..AGENTS).map(|_| server.open_websocket("secret-one", "a")).collect();
     let unread = thread::scope(|scope| {
         for (number, agent) in agents.into_iter().enumerate() {
             socket2::SockRef::from(agent.stream()).set_send_buffer_size(128 << 10).unwrap();
@@ -36,7 +37,7 @@ fn throttling_200_busy_agents_stays_within_the_memory_budget() {
         server.reload(&format!("{config}[[auth.limit]]\nprincipal = 'token:one'\nbyte-rate = '1MiB'"));
         let samples = (0..20).map(|_| {
             thread::sleep(Duration::from_millis(100));
-            kernel::queued_bytes(&server.relay).unread
+            socket_queues::queued_bytes(&server.relay).unread
         });
         let unread = samples.max().unwrap();
         must_stop.store(true, Ordering::Relaxed);

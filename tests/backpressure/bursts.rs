@@ -6,27 +6,27 @@ use std::thread;
 use serde_json::Value;
 
 use crate::support::*;
-use crate::{exclusive, fill_batch};
+use crate::{events_filling_batch, lock_out_other_tests};
 
 #[test]
 #[ignore = "slow"]
 fn two_batches_of_16_mib_disconnect_no_consumer_that_reads() {
-    let _machine = exclusive();
-    let relay = Relay::plain();
+    let _machine = lock_out_other_tests();
+    let relay = Relay::start_default();
     // One thread serves all readers. On a busy machine, decrypting for 100 would make them slow consumers.
     let readers = if relay.uses_tls() { 10 } else { 100 };
-    let mut flock = Flock::new();
+    let mut flock = ConsumerPool::new();
     flock.add_streams(&relay, readers / 2, &[]);
     flock.add_websockets(&relay, readers / 2, "{}");
-    let batches = ["a", "b"].map(|session| fill_batch(session, "notice", 16 << 20));
+    let batches = ["a", "b"].map(|session| events_filling_batch(session, "notice", 16 << 20));
     let total = batches.iter().map(Vec::len).sum::<usize>() * readers;
     thread::scope(|scope| {
         for batch in &batches {
             scope.spawn(|| relay.publish(batch));
         }
         let mut next = vec![[0; 2]; readers];
-        flock.drive(total, |member, piece| {
-            assert_ne!(piece, Piece::End, "consumer {member} was disconnected");
+        flock.read_until_goal(total, |member, piece| {
+            assert_ne!(piece, ReceivedUnit::End, "consumer {member} was disconnected");
             for event in piece.events() {
                 let next = &mut next[member];
                 let which =
@@ -53,9 +53,9 @@ fn two_batches_of_16_mib_disconnect_no_consumer_that_reads() {
 fn publishers_wait_when_consumers_are_behind_and_nothing_deadlocks() {
     const PUBLISHERS: u64 = 8;
     const BATCHES: u64 = 6;
-    let _machine = exclusive();
+    let _machine = lock_out_other_tests();
     let relay = Relay::start(|options| _ = options.env("AEP_CORES", 4).env("AEP_BUFFER", 10));
-    let mut flock = Flock::new();
+    let mut flock = ConsumerPool::new();
     flock.add_streams(&relay, 10, &[]);
     flock.add_websockets(&relay, 10, "{}");
     let filler = "x".repeat(20_000);
@@ -84,8 +84,8 @@ fn publishers_wait_when_consumers_are_behind_and_nothing_deadlocks() {
             scope.spawn(move || batches.iter().for_each(|batch| relay.publish(batch)));
         }
         let mut next: Vec<HashMap<&str, u64>> = vec![HashMap::new(); flock.len()];
-        flock.drive(flock.len() * sent.len(), |member, piece| {
-            assert_ne!(piece, Piece::End, "consumer {member} was disconnected");
+        flock.read_until_goal(flock.len() * sent.len(), |member, piece| {
+            assert_ne!(piece, ReceivedUnit::End, "consumer {member} was disconnected");
             let mut count = 0;
             for event in piece.events() {
                 let (text, session, seq) = &sent[id_prefix(event)];

@@ -22,7 +22,7 @@ mod support;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Builds as many 4 kB events as fit in `bytes_max`, with one line each.
-fn fill_batch(session: &str, severity: &str, bytes_max: usize) -> Vec<String> {
+fn events_filling_batch(session: &str, severity: &str, bytes_max: usize) -> Vec<String> {
     let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(4000));
     let mut bytes = 0;
     let fits = |event: &String| {
@@ -33,7 +33,7 @@ fn fill_batch(session: &str, severity: &str, bytes_max: usize) -> Vec<String> {
 }
 
 /// Waits until no other test is running, and keeps the others waiting until the guard is dropped.
-fn exclusive() -> MutexGuard<'static, ()> {
+fn lock_out_other_tests() -> MutexGuard<'static, ()> {
     static MACHINE: Mutex<()> = Mutex::new(());
     MACHINE.lock().unwrap_or_else(PoisonError::into_inner)
 }

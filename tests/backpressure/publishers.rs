@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::*;
-use crate::{exclusive, fill_batch};
+use crate::{events_filling_batch, lock_out_other_tests};
 
 /// The number of consumers that read so slowly that the relay slows publishers down for them.
 const TRICKLING: usize = 6;
@@ -18,42 +18,42 @@ const SMALL: u64 = 50;
 
 /// The binding that carries the flood.
 #[derive(Clone, Copy)]
-enum By {
+enum FloodBinding {
     Post,
     WebSocket,
 }
 
 /// Builds [`FLOOD_BYTES`] of 4 kB events, which the relay may drop for a slow consumer.
-fn flood(session: &str) -> Vec<String> {
-    fill_batch(session, "info", FLOOD_BYTES)
+fn flood_events(session: &str) -> Vec<String> {
+    events_filling_batch(session, "info", FLOOD_BYTES)
 }
 
 /// Encodes one publisher's flood. The relay sends that publisher nothing until it has admitted the whole flood.
-fn flood_bytes(by: By, events: &[String]) -> Vec<u8> {
+fn encode_flood(by: FloodBinding, events: &[String]) -> Vec<u8> {
     match by {
-        By::Post => {
+        FloodBinding::Post => {
             request("POST", "/events", &[("Content-Type", "application/x-ndjson")], events.join("\n").as_bytes())
         }
-        By::WebSocket => {
+        FloodBinding::WebSocket => {
             let ping = r#"{"type":"ping"}"#.to_owned();
             events.iter().chain([&ping]).flat_map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).collect()
         }
     }
 }
 
-fn small_beside_a_flood(by: By, cores: usize) {
-    let _machine = exclusive();
+fn assert_light_publisher_passes_flood(by: FloodBinding, cores: usize) {
+    let _machine = lock_out_other_tests();
     let mut relay = Relay::start(|options| {
         options.env("AEP_CORES", cores);
     });
     let mut small = Sse::subscribe(&relay, &[("filter", r#"{"session":"small"}"#)]);
-    let mut emitter = Ws::hello(&relay, "emitter", "little");
-    let mut trickling: Vec<Sse> = (0..TRICKLING).map(|_| Sse::narrow(&relay, &[])).collect();
-    let floods = (0..FLOODS).map(|index| flood_bytes(by, &flood(&format!("flood-{index}"))));
+    let mut emitter = Ws::connect_as(&relay, "emitter", "little");
+    let mut trickling: Vec<Sse> = (0..TRICKLING).map(|_| Sse::open_with_small_buffer(&relay, &[])).collect();
+    let floods = (0..FLOODS).map(|index| encode_flood(by, &flood_events(&format!("flood-{index}"))));
     let floods: Vec<(Http, Vec<u8>)> = floods
         .map(|bytes| match by {
-            By::Post => (Http::connect(&relay), bytes),
-            By::WebSocket => (Ws::hello(&relay, "emitter", "much").into_http(), bytes),
+            FloodBinding::Post => (Http::connect(&relay), bytes),
+            FloodBinding::WebSocket => (Ws::connect_as(&relay, "emitter", "much").into_http(), bytes),
         })
         .collect();
     let (answered, over) = (AtomicUsize::new(0), AtomicBool::new(false));
@@ -80,8 +80,8 @@ fn small_beside_a_flood(by: By, cores: usize) {
             let posted = event("small", 2 * index - 1).build();
             relay.publish(&[&posted]);
             let sent = event("small", 2 * index).build();
-            emitter.text(&sent);
-            emitter.sync();
+            emitter.send_text(&sent);
+            emitter.sync_with_ping();
             small.expect(&[posted, sent]);
             answered.load(Ordering::Relaxed) == 0
         });
@@ -96,7 +96,7 @@ fn small_beside_a_flood(by: By, cores: usize) {
 #[ignore = "slow"]
 fn a_light_publisher_does_not_wait_for_a_flood_of_batches() {
     for cores in [1, 2, 4] {
-        small_beside_a_flood(By::Post, cores);
+        assert_light_publisher_passes_flood(FloodBinding::Post, cores);
     }
 }
 
@@ -104,6 +104,6 @@ fn a_light_publisher_does_not_wait_for_a_flood_of_batches() {
 #[ignore = "slow"]
 fn a_light_publisher_does_not_wait_for_a_flood_over_websockets() {
     for cores in [1, 2, 4] {
-        small_beside_a_flood(By::WebSocket, cores);
+        assert_light_publisher_passes_flood(FloodBinding::WebSocket, cores);
     }
 }

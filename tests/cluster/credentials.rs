@@ -5,8 +5,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 
-use crate::failures::expect_failure;
-use crate::nats::{JETSTREAM, Nats, Site, relay};
+use crate::failures::expect_startup_failure;
+use crate::nats::{JETSTREAM, Nats, ServerSandbox, start_clustered_relay};
 use crate::support::wait_until;
 use crate::{events, is_ready, replay};
 
@@ -22,11 +22,11 @@ impl NatsKey {
         let (mut seed, prefix) = ([0; 32], (role - b'A') << 3);
         getrandom::fill(&mut seed).unwrap();
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).unwrap();
-        let public = encode(&[prefix], pair.public_key().as_ref());
-        Self { pair, public, seed: encode(&[((b'S' - b'A') << 3) | (prefix >> 5), prefix << 3], &seed) }
+        let public = encode_nkey(&[prefix], pair.public_key().as_ref());
+        Self { pair, public, seed: encode_nkey(&[((b'S' - b'A') << 3) | (prefix >> 5), prefix << 3], &seed) }
     }
 
-    fn issue(&self, subject: &Self, mut claims: Value) -> String {
+    fn issue_jwt(&self, subject: &Self, mut claims: Value) -> String {
         claims["version"] = json!(2);
         let header = json!({ "typ": "JWT", "alg": "ed25519-nkey" });
         let expiry = claims.as_object_mut().unwrap().remove("exp").unwrap_or(json!(0));
@@ -37,7 +37,7 @@ impl NatsKey {
 }
 
 /// Returns the base32 text of a prefix, a key and their CRC-16/XMODEM.
-fn encode(prefix: &[u8], key: &[u8]) -> String {
+fn encode_nkey(prefix: &[u8], key: &[u8]) -> String {
     let shift = |crc: u16, _| (crc << 1) ^ ((crc >> 15) * 0x1021);
     let crc = prefix.iter().chain(key).fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(*byte) << 8), shift));
     let bytes = [prefix, key, &crc.to_le_bytes()].concat();
@@ -52,27 +52,28 @@ fn credentials_file_needs_the_matching_seed_and_is_read_again_after_it_expires()
     let [operator, system, account, user, other] = b"OAAUU".map(NatsKey::new);
     let limits = json!({ "subs": -1, "conn": -1, "data": -1, "payload": -1, "disk_storage": -1, "mem_storage": -1 });
     let accounts = json!({
-        &system.public: operator.issue(&system, json!({ "type": "account" })),
-        &account.public: operator.issue(&account, json!({ "type": "account", "limits": limits })),
+        &system.public: operator.issue_jwt(&system, json!({ "type": "account" })),
+        &account.public: operator.issue_jwt(&account, json!({ "type": "account", "limits": limits })),
     });
     let config = format!(
         "{JETSTREAM}\noperator: {:?}\nsystem_account: {:?}\nresolver: MEMORY\nresolver_preload: {accounts:#}",
-        operator.issue(&operator, json!({ "type": "operator" })),
+        operator.issue_jwt(&operator, json!({ "type": "operator" })),
         system.public
     );
-    let nats = Nats::with(Site::new(), &config);
+    let nats = Nats::start_with(ServerSandbox::new(), &config);
     let path = nats.site.directory.join("user.creds").display().to_string();
     let write = |key: &NatsKey, expiry: u64| {
         let claims = json!({ "type": "user", "subs": -1, "data": -1, "payload": 100_000, "exp": expiry });
         let block = |name, text| format!("-----BEGIN {name}-----\n{text}\n------END {name}------\n\n");
-        let (jwt, seed) = (account.issue(&user, claims), &key.seed);
+        let (jwt, seed) = (account.issue_jwt(&user, claims), &key.seed);
         std::fs::write(&path, block("NATS USER JWT", &jwt) + &block("USER NKEY SEED", seed)).unwrap();
     };
     write(&other, 0);
-    expect_failure(&nats.url(), &[("AEP_CLUSTER_CREDS", &path)], 1, "check the credentials");
+    expect_startup_failure(&nats.url(), &[("AEP_CLUSTER_CREDS", &path)], 1, "check the credentials");
     write(&user, std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 6);
-    let (relay, sent) = (relay(&nats.url(), &[("AEP_CLUSTER_CREDS", &path), ("AEP_LOG", "trace")]), events("s", 0..2));
-    relay.post(&crate::large_events("s", 0..1, 100_000)[0]).expect_refusal(413, "payload-too-large");
+    let (relay, sent) =
+        (start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_CREDS", &path), ("AEP_LOG", "trace")]), events("s", 0..2));
+    relay.post(&crate::large_events("s", 0..1, 100_000)[0]).expect_error(413, "payload-too-large");
     wait_until("the credentials expire", || relay.stderr().contains("authorization violation"));
     write(&user, 0);
     wait_until("the relay logs in again", || is_ready(&relay));
@@ -86,21 +87,21 @@ fn credentials_file_needs_the_matching_seed_and_is_read_again_after_it_expires()
 fn file_with_only_a_seed_logs_in_as_an_nkey_user() {
     let user = NatsKey::new(b'U');
     let config = format!("{JETSTREAM}\nauthorization {{ users: [{{ nkey: {} }}] }}", user.public);
-    let nats = Nats::with(Site::new(), &config);
+    let nats = Nats::start_with(ServerSandbox::new(), &config);
     let path = nats.site.directory.join("user.nk");
     std::fs::write(&path, &user.seed).unwrap();
-    relay(&nats.url(), &[("AEP_CLUSTER_CREDS", path.to_str().unwrap())]).publish(&events("s", 0..1));
+    start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_CREDS", path.to_str().unwrap())]).publish(&events("s", 0..1));
 }
 
 #[test]
 #[ignore = "needs nats-server"]
 fn renewed_password_file_is_used_on_reconnect_and_does_not_block_a_reload() {
     let config = |password| format!("{JETSTREAM}\nauthorization {{ user: relay, password: {password} }}");
-    let nats = Nats::with(Site::new(), &config("hunter1"));
+    let nats = Nats::start_with(ServerSandbox::new(), &config("hunter1"));
     let path = nats.site.directory.join("password");
     std::fs::write(&path, "hunter1\n").unwrap();
     let login = [("AEP_CLUSTER_USER", "relay"), ("AEP_CLUSTER_PASSWORD_FILE", path.to_str().unwrap())];
-    let relay = relay(&nats.url(), &login);
+    let relay = start_clustered_relay(&nats.url(), &login);
     nats.site.configure(&config("hunter2"));
     nats.signal("HUP");
     wait_until("the old password is refused", || relay.stderr().contains("authorization violation"));

@@ -6,25 +6,25 @@ mod gzip;
 
 use std::thread;
 
-use crate::nats::{Link, Nats, TOKEN, relay};
+use crate::nats::{Nats, NatsProxy, TOKEN, start_clustered_relay};
 use crate::support::{Http, Message, Sse, Ws, agent_event, event, wait_until};
-use crate::{after, events, large_events, replay};
+use crate::{events, large_events, replay, resume_after_param};
 
 #[test]
 #[ignore = "needs nats-server"]
 fn consumers_on_all_relays_see_one_order_of_concurrent_publishers() {
     let nats = Nats::start();
-    let relays = [nats.relay(), nats.relay(), relay(&nats.url(), &[("AEP_CORES", "1")])];
+    let relays = [nats.start_relay(), nats.start_relay(), start_clustered_relay(&nats.url(), &[("AEP_CORES", "1")])];
     let mut consumers = relays.each_ref().map(|relay| Sse::subscribe(relay, &[]));
     let sent = [0, 100, 200].map(|first| events("a name. with * and >", first..first + 100));
     thread::scope(|scope| {
         scope.spawn(|| sent[0].chunks(1).for_each(|chunk| relays[0].publish(chunk)));
         scope.spawn(|| sent[1].chunks(3).for_each(|chunk| relays[1].publish(chunk)));
-        let mut emitter = Ws::hello(&relays[2], "emitter", "e");
-        sent[2].iter().for_each(|event| emitter.text(event));
-        emitter.sync();
+        let mut emitter = Ws::connect_as(&relays[2], "emitter", "e");
+        sent[2].iter().for_each(|event| emitter.send_text(event));
+        emitter.sync_with_ping();
     });
-    let seen = consumers.each_mut().map(|consumer| (0..300).map(|_| consumer.event()).collect::<Vec<_>>());
+    let seen = consumers.each_mut().map(|consumer| (0..300).map(|_| consumer.next_event()).collect::<Vec<_>>());
     assert!(seen[0] == seen[1] && seen[1] == seen[2]);
     for sent in &sent {
         assert!(seen[0].iter().filter(|event| sent.contains(event)).eq(sent));
@@ -38,8 +38,8 @@ fn consumers_on_all_relays_see_one_order_of_concurrent_publishers() {
 #[ignore = "needs nats-server"]
 fn accepted_event_is_in_the_next_replay_on_a_delayed_relay() {
     let nats = Nats::start();
-    let link = Link::to(nats.address());
-    let (near, far) = (nats.relay(), relay(&link.url(), &[]));
+    let link = NatsProxy::start(nats.address());
+    let (near, far) = (nats.start_relay(), start_clustered_relay(&link.url(), &[]));
     link.delay(20);
     let sent = events("s", 0..25);
     for count in 1..=sent.len() {
@@ -52,14 +52,14 @@ fn accepted_event_is_in_the_next_replay_on_a_delayed_relay() {
 #[ignore = "needs nats-server"]
 fn history_survives_kill_of_the_relay_and_of_nats() {
     let mut nats = Nats::start();
-    let mut first = nats.relay();
+    let mut first = nats.start_relay();
     // The large events span several pulls from the stream.
     let sent = [events("s", 0..50), large_events("s", 50..58, 1_000_000)].concat();
     first.publish(&sent);
     first.kill();
     nats.kill();
     nats.restart();
-    let second = nats.relay();
+    let second = nats.start_relay();
     assert!(replay(&second, "all") == sent);
     assert!(!second.stderr().contains("will be retried"), "{}", second.stderr());
 }
@@ -68,10 +68,10 @@ fn history_survives_kill_of_the_relay_and_of_nats() {
 #[ignore = "needs nats-server"]
 fn strict_relay_delivers_what_a_compatible_relay_accepted() {
     let nats = Nats::start();
-    let strict = relay(&nats.url(), &[("AEP_VALIDATE", "strict")]);
-    let sent = [event("s", 0).text("time", "yesterday").build()];
+    let strict = start_clustered_relay(&nats.url(), &[("AEP_VALIDATE", "strict")]);
+    let sent = [event("s", 0).string_field("time", "yesterday").build()];
     assert_eq!(strict.post(&sent[0]).status, 400);
-    nats.relay().publish(&sent);
+    nats.start_relay().publish(&sent);
     assert_eq!(replay(&strict, "all"), sent);
 }
 
@@ -79,31 +79,36 @@ fn strict_relay_delivers_what_a_compatible_relay_accepted() {
 #[ignore = "needs nats-server"]
 fn evicted_sessions_are_resumed_from_the_stream() {
     let nats = Nats::start();
-    let (home, small) =
-        (nats.relay(), relay(&nats.url(), &[("AEP_MAX_SESSIONS", "5"), ("AEP_MAX_FROM", "50"), ("AEP_CORES", "1")]));
+    let (home, small) = (
+        nats.start_relay(),
+        start_clustered_relay(&nats.url(), &[("AEP_MAX_SESSIONS", "5"), ("AEP_MAX_FROM", "50"), ("AEP_CORES", "1")]),
+    );
     let sent: Vec<_> = (0..30).map(|index| events(&format!("s{index:02}"), 0..6)).collect();
     home.publish(&sent.concat());
     // Redelivered events appear once.
     home.publish(&sent[0]);
-    wait_until("sessions are evicted", || small.metric("events_in", "") == 186 && small.count("sessions") == 5);
+    wait_until("sessions are evicted", || small.metric("events_in", "") == 186 && small.health_count("sessions") == 5);
     // The last two sessions do not exist.
     let names: Vec<_> = (0..32).map(|index| format!("s{index:02}")).collect();
-    let from = after(&names.iter().map(String::as_str).collect::<Vec<_>>(), 2);
+    let from = resume_after_param(&names.iter().map(String::as_str).collect::<Vec<_>>(), 2);
     let expected: Vec<_> = sent.iter().flat_map(|events| events[3..].to_vec()).collect();
     assert_eq!(replay(&small, &from), expected);
-    assert_eq!(small.count("sessions"), 5);
+    assert_eq!(small.health_count("sessions"), 5);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
 fn history_before_a_partial_refill_is_resumed_despite_a_redelivered_event() {
     let nats = Nats::start();
-    let (home, sent) = (nats.relay(), events("s", 0..11));
+    let (home, sent) = (nats.start_relay(), events("s", 0..11));
     home.publish(&sent[..10]);
     home.publish(&large_events("filler", 0..160, 50_000));
     home.publish(&[&sent[0], &sent[10]]);
-    let late = relay(&nats.url(), &[("AEP_MAX_BODY", "64KiB"), ("AEP_BUFFER_BYTES", "4MiB"), ("AEP_CORES", "1")]);
-    assert_eq!(replay(&late, &after(&["s"], 2)), sent[3..]);
+    let late = start_clustered_relay(
+        &nats.url(),
+        &[("AEP_MAX_BODY", "64KiB"), ("AEP_BUFFER_BYTES", "4MiB"), ("AEP_CORES", "1")],
+    );
+    assert_eq!(replay(&late, &resume_after_param(&["s"], 2)), sent[3..]);
     assert!(late.metric("events_in", "") < 160, "the refill was partial");
 }
 
@@ -112,10 +117,13 @@ fn history_before_a_partial_refill_is_resumed_despite_a_redelivered_event() {
 fn history_is_resumed_after_a_refill_that_held_no_events() {
     let nats = Nats::start();
     let (sent, filler) = (events("s", 0..5), "x".repeat(500_000));
-    nats.relay().publish(&sent);
+    nats.start_relay().publish(&sent);
     (0..20).for_each(|_| drop(nats.request("aep.aep.log.x", &filler)));
-    let late = relay(&nats.url(), &[("AEP_MAX_BODY", "64KiB"), ("AEP_BUFFER_BYTES", "4MiB"), ("AEP_CORES", "1")]);
-    assert_eq!(replay(&late, &after(&["s"], 0)), sent[1..]);
+    let late = start_clustered_relay(
+        &nats.url(),
+        &[("AEP_MAX_BODY", "64KiB"), ("AEP_BUFFER_BYTES", "4MiB"), ("AEP_CORES", "1")],
+    );
+    assert_eq!(replay(&late, &resume_after_param(&["s"], 0)), sent[1..]);
     assert_eq!(late.metric("events_in", ""), 0);
 }
 
@@ -123,28 +131,29 @@ fn history_is_resumed_after_a_refill_that_held_no_events() {
 #[ignore = "needs nats-server"]
 fn resume_passes_from_the_stream_to_live_events_without_gap_or_repeat() {
     let nats = Nats::start();
-    let (home, small) = (nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "50")]));
+    let (home, small) = (nats.start_relay(), start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "50")]));
     let sent = large_events("s", 0..340, 4000);
     home.publish(&sent[..300]);
     thread::scope(|scope| {
         scope.spawn(|| sent[300..].chunks(1).for_each(|chunk| home.publish(chunk)));
-        let consumers = [(); 4].map(|()| Sse::subscribe(&small, &[("from", &after(&["s"], 9))]));
+        let consumers = [(); 4].map(|()| Sse::subscribe(&small, &[("from", &resume_after_param(&["s"], 9))]));
         for mut consumer in consumers {
             consumer.expect(&sent[10..]);
         }
     });
-    assert!(replay(&small, &after(&["s"], 0)) == sent[1..]);
+    assert!(replay(&small, &resume_after_param(&["s"], 0)) == sent[1..]);
     let reads = small.metric("cluster_cold_reads", "");
-    assert!(replay(&small, &after(&["s"], 5)) == sent[6..]);
+    assert!(replay(&small, &resume_after_param(&["s"], 5)) == sent[6..]);
     assert_eq!(small.metric("cluster_cold_reads", ""), reads, "consumers share a read");
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn events_that_nats_discards_are_a_gap_whatever_memory_held() {
+fn events_that_nats_discards_cause_a_gap_notice_even_if_they_were_in_memory() {
     let nats = Nats::start();
-    let [small, medium, large] = ["2", "15", "100"].map(|count| relay(&nats.url(), &[("AEP_BUFFER", count)]));
-    let (sent, from) = (events("s", 0..20), after(&["s"], 1));
+    let [small, medium, large] =
+        ["2", "15", "100"].map(|count| start_clustered_relay(&nats.url(), &[("AEP_BUFFER", count)]));
+    let (sent, from) = (events("s", 0..20), resume_after_param(&["s"], 1));
     large.publish(&sent[..10]);
     let last = nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap();
     large.publish(&sent[10..]);
@@ -162,7 +171,8 @@ fn events_that_nats_discards_are_a_gap_whatever_memory_held() {
 fn a_session_over_the_cold_budget_is_read_in_parts() {
     let nats = Nats::start();
     let small = [("AEP_CLUSTER_COLD_BYTES", "3MiB"), ("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB")];
-    let start = || relay(&nats.url(), &[&small[..], &[("AEP_BUFFER", "2"), ("AEP_CORES", "1")]].concat());
+    let start =
+        || start_clustered_relay(&nats.url(), &[&small[..], &[("AEP_BUFFER", "2"), ("AEP_CORES", "1")]].concat());
     let (first, sent) = (start(), large_events("s", 0..100, 20_000));
     // Some events are late, and some are sent again.
     let mut published = sent.clone();
@@ -172,10 +182,10 @@ fn a_session_over_the_cold_budget_is_read_in_parts() {
     for relay in [first, start()] {
         assert!(replay(&relay, "all") == sent);
         for seq in [0, 41, 90] {
-            assert!(replay(&relay, &after(&["s"], seq)) == sent[seq as usize + 1..], "after {seq}");
+            assert!(replay(&relay, &resume_after_param(&["s"], seq)) == sent[seq as usize + 1..], "after {seq}");
         }
         assert_eq!(relay.get("/history").json()["sessions"][0]["events"], 100);
-        let pages = crate::cursors::pages(&[relay], "session=s&limit=7");
+        let pages = crate::cursors::fetch_pages(&[relay], "session=s&limit=7");
         let paged = pages.iter().rev().flat_map(|page| page["events"].as_array().unwrap());
         assert!(paged.map(|event| event["seq"].as_u64().unwrap()).eq(0..100));
     }
@@ -185,10 +195,10 @@ fn a_session_over_the_cold_budget_is_read_in_parts() {
 #[ignore = "needs nats-server"]
 fn a_resume_near_the_end_of_a_long_session_loads_only_that_part() {
     let nats = Nats::start();
-    let relay = relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     let sent = large_events("s", 0..98, 20_000);
     relay.publish(&sent);
-    assert!(replay(&relay, &after(&["s"], 93)) == sent[94..]);
+    assert!(replay(&relay, &resume_after_param(&["s"], 93)) == sent[94..]);
     assert_eq!(relay.metric("cluster_cold_reads", ""), 1);
 }
 
@@ -196,10 +206,10 @@ fn a_resume_near_the_end_of_a_long_session_loads_only_that_part() {
 #[ignore = "needs nats-server"]
 fn events_too_far_out_of_order_to_sort_within_the_cold_budget_are_announced_as_a_gap() {
     let nats = Nats::start();
-    let relay = relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     let sent = large_events("s", 0..100, 20_000);
     relay.publish(&[&sent[..1], &sent[2..], &sent[1..2]].concat());
-    for from in ["all", &after(&["s"], 0), &after(&["s"], 5)] {
+    for from in ["all", &resume_after_param(&["s"], 0), &resume_after_param(&["s"], 5)] {
         let seen = replay(&relay, from);
         let first: usize = seen[0].strip_prefix("replay-exhausted s 0:").unwrap().parse().unwrap();
         assert!((48..80).contains(&first) && seen[1..] == sent[first..], "{first}");
@@ -210,12 +220,12 @@ fn events_too_far_out_of_order_to_sort_within_the_cold_budget_are_announced_as_a
 #[ignore = "needs nats-server"]
 fn replay_overtaken_by_eviction_continues_from_the_stream() {
     let nats = Nats::start();
-    let relay = relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
     // The first part exceeds the socket buffers, so the replay stalls in it.
     let busy = [large_events("busy", 0..40, 200_000), large_events("busy", 40..201, 4000)].concat();
     let (quiet, new) = (events("quiet", 0..3), events("new", 0..100));
     relay.publish(&busy[..40]);
-    let mut consumer = Sse::narrow(&relay, &[("from", &after(&["busy"], 0))]);
+    let mut consumer = Sse::open_with_small_buffer(&relay, &[("from", &resume_after_param(&["busy"], 0))]);
     consumer.expect(&busy[1..2]);
     let later = [&busy[40..200], &new, &quiet].concat();
     later.chunks(30).for_each(|chunk| relay.publish(chunk));
@@ -231,10 +241,10 @@ fn replay_overtaken_by_eviction_continues_from_the_stream() {
 #[ignore = "needs nats-server"]
 fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
     let nats = Nats::start();
-    let relay = relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
     let (old, new) = (large_events("old", 0..40, 200_000), events("new", 0..100));
     relay.publish(&old);
-    let mut consumer = Sse::narrow(&relay, &[("from", &after(&["old"], 0))]);
+    let mut consumer = Sse::open_with_small_buffer(&relay, &[("from", &resume_after_param(&["old"], 0))]);
     consumer.expect(&old[1..2]);
     relay.publish(&new[..60]);
     let last = nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap();
@@ -244,12 +254,12 @@ fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
     // The socket buffers still hold some of its events.
     let mut expected = old[2..].iter();
     let notice = loop {
-        match consumer.message() {
+        match consumer.next_message() {
             Message::Event { data, .. } => assert!(Some(&data) == expected.next()),
             Message::Comment(notice) => break notice,
         }
     };
-    assert_eq!([notice, consumer.comment()], ["replay-exhausted old 0:40", "replay-exhausted new 0:60"]);
+    assert_eq!([notice, consumer.next_comment()], ["replay-exhausted old 0:40", "replay-exhausted new 0:60"]);
     consumer.expect(&new[60..]);
 }
 
@@ -257,7 +267,8 @@ fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
 #[ignore = "needs nats-server"]
 fn compressed_consumers_receive_the_events_of_another_relay() {
     let nats = Nats::start();
-    let (publisher, compressing) = (nats.relay(), relay(&nats.url(), &[("AEP_COMPRESSION", "on")]));
+    let (publisher, compressing) =
+        (nats.start_relay(), start_clustered_relay(&nats.url(), &[("AEP_COMPRESSION", "on")]));
     let open = || gzip::GzipStream::open(Http::connect(&compressing), &format!("/stream?access_token={TOKEN}"));
     let (mut consumers, sent) = ([open(), open(), open()], large_events("s", 0..60, 400));
     for batch in sent.chunks(7) {
@@ -271,7 +282,7 @@ fn compressed_consumers_receive_the_events_of_another_relay() {
 #[ignore = "needs nats-server"]
 fn many_short_sessions_are_loaded_together_and_only_if_they_can_match() {
     let nats = Nats::start();
-    let relay = nats.relay();
+    let relay = nats.start_relay();
     let sessions: Vec<_> = (0..300).map(|number| events(&number.to_string(), 0..2)).collect();
     for seq in 0..2 {
         relay.publish(&sessions.iter().map(|events| &events[seq]).collect::<Vec<_>>());
@@ -290,7 +301,7 @@ fn many_short_sessions_are_loaded_together_and_only_if_they_can_match() {
 #[ignore = "needs nats-server"]
 fn a_replay_includes_the_sessions_that_do_not_fit_in_the_index() {
     let nats = Nats::start();
-    let relay = relay(&nats.url(), &[("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     let mut sent: Vec<_> = (0..1500).flat_map(|number| events(&number.to_string(), 0..1)).collect();
     relay.publish(&sent);
     wait_until("the relay warns", || relay.stderr().contains("more sessions than this relay can index"));
@@ -304,11 +315,14 @@ fn a_replay_includes_the_sessions_that_do_not_fit_in_the_index() {
 #[ignore = "needs nats-server"]
 fn a_relay_that_has_refilled_only_redelivered_events_resumes_from_the_stream() {
     let nats = Nats::start();
-    let (first, sent) = (nats.relay(), events("s", 0..100));
+    let (first, sent) = (nats.start_relay(), events("s", 0..100));
     first.publish(&sent);
     large_events("filler", 0..200, 100_000).chunks(2).for_each(|chunk| first.publish(chunk));
     first.publish(&sent[..3]);
-    let late = relay(&nats.url(), &[("AEP_BUFFER_BYTES", "2MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")]);
-    assert_eq!(replay(&late, &after(&["s"], 1)), sent[2..]);
+    let late = start_clustered_relay(
+        &nats.url(),
+        &[("AEP_BUFFER_BYTES", "2MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")],
+    );
+    assert_eq!(replay(&late, &resume_after_param(&["s"], 1)), sent[2..]);
     assert_eq!(late.get("/history?session=s&limit=0").json()["last"]["seq"], 99);
 }

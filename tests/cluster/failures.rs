@@ -3,15 +3,15 @@
 use std::io::Write;
 use std::time::Duration;
 
-use crate::nats::{JETSTREAM, Link, Nats, Site, configure, relay};
+use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, configure, start_clustered_relay};
 use crate::support::{Options, Sse, Ws, command, event, frame_bytes, opcode, upgrade_request, wait_until};
-use crate::{after, events, is_ready, large_events, replay};
+use crate::{events, is_ready, large_events, replay, resume_after_param};
 
 /// Starts a relay that must exit with `status` and mention `cause`.
 #[track_caller]
-pub fn expect_failure(url: &str, settings: &[(&str, &str)], status: i32, cause: &str) {
+pub fn expect_startup_failure(url: &str, settings: &[(&str, &str)], status: i32, cause: &str) {
     let mut options = Options::default();
-    configure(options.before("set -- 20 \"$0\"; exec timeout \"$@\""), url, settings);
+    configure(options.shell_prelude("set -- 20 \"$0\"; exec timeout \"$@\""), url, settings);
     let output = options.command().output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(status) && stderr.contains(cause) && !stderr.contains("hunter"), "{output:?}");
@@ -20,17 +20,20 @@ pub fn expect_failure(url: &str, settings: &[(&str, &str)], status: i32, cause: 
 #[test]
 #[ignore = "needs nats-server"]
 fn startup_errors_name_their_cause() {
-    let mut plain = Nats::with(Site::new(), "");
-    expect_failure(&plain.url(), &[], 1, "JetStream is disabled");
+    let mut plain = Nats::start_with(ServerSandbox::new(), "");
+    expect_startup_failure(&plain.url(), &[], 1, "JetStream is disabled");
     plain.kill();
-    expect_failure(&plain.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "1")], 1, "check AEP_CLUSTER_URL");
-    expect_failure(&format!("nats://me:hunter2@{}", plain.address()), &[], 2, "AEP_CLUSTER_PASSWORD");
-    expect_failure(&plain.url(), &[("AEP_SNAPSHOT", "snapshot")], 2, "unset AEP_SNAPSHOT");
-    let small = Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 64MB }\nmax_payload: 2MB");
-    expect_failure(&small.url(), &[], 1, "too little storage");
-    expect_failure(&small.url(), &[("AEP_CLUSTER_BYTES", "4MiB")], 1, "must be at least 8388608");
-    let _first = relay(&small.url(), &[("AEP_CLUSTER_BYTES", "8MiB")]);
-    expect_failure(
+    expect_startup_failure(&plain.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "1")], 1, "check AEP_CLUSTER_URL");
+    expect_startup_failure(&format!("nats://me:hunter2@{}", plain.address()), &[], 2, "AEP_CLUSTER_PASSWORD");
+    expect_startup_failure(&plain.url(), &[("AEP_SNAPSHOT", "snapshot")], 2, "unset AEP_SNAPSHOT");
+    let small = Nats::start_with(
+        ServerSandbox::new(),
+        "jetstream { store_dir: store, max_file_store: 64MB }\nmax_payload: 2MB",
+    );
+    expect_startup_failure(&small.url(), &[], 1, "too little storage");
+    expect_startup_failure(&small.url(), &[("AEP_CLUSTER_BYTES", "4MiB")], 1, "must be at least 8388608");
+    let _first = start_clustered_relay(&small.url(), &[("AEP_CLUSTER_BYTES", "8MiB")]);
+    expect_startup_failure(
         &small.url(),
         &[],
         1,
@@ -41,25 +44,24 @@ fn startup_errors_name_their_cause() {
 #[test]
 #[ignore = "needs nats-server"]
 fn event_over_max_payload_is_refused_and_larger_batches_are_split() {
-    let nats = Nats::with(Site::new(), &format!("{JETSTREAM}\nmax_payload: 65536"));
-    let relay = nats.relay();
+    let nats = Nats::start_with(ServerSandbox::new(), &format!("{JETSTREAM}\nmax_payload: 65536"));
+    let relay = nats.start_relay();
     let sized = |builder: crate::support::EventBuilder, bytes: usize| {
         let empty = builder.clone().data(r#"{"a":""}"#).build().len();
         builder.data(&format!(r#"{{"a":"{}"}}"#, "x".repeat(bytes - empty))).build()
     };
     let over = sized(event("s", 1), 64_513);
-    let refusal =
-        relay.post_lines(format!("{}\n{over}", event("s", 0).build())).expect_refusal(413, "payload-too-large");
+    let refusal = relay.post_lines(format!("{}\n{over}", event("s", 0).build())).expect_error(413, "payload-too-large");
     assert!(refusal["line"] == 2 && refusal["detail"].as_str().unwrap().contains("max_payload"), "{refusal}");
-    let mut agent = Ws::hello(&relay, "emitter", "e");
-    agent.text(&over);
+    let mut agent = Ws::connect_as(&relay, "emitter", "e");
+    agent.send_text(&over);
     agent.expect_error("payload-too-large");
     let batch = events("s", 0..1000);
     relay.publish(&batch);
     let largest = [sized(event("s", 1000), 64_512), sized(command("control.cancel", "s"), 64_512)];
-    largest.iter().for_each(|event| agent.text(event));
+    largest.iter().for_each(|event| agent.send_text(event));
     agent.expect(&largest[1..]);
-    agent.sync();
+    agent.sync_with_ping();
     assert!(replay(&relay, "all") == [&batch[..], &largest].concat());
 }
 
@@ -67,39 +69,45 @@ fn event_over_max_payload_is_refused_and_larger_batches_are_split() {
 #[ignore = "needs nats-server"]
 fn isolated_relay_refuses_clients_and_recovers() {
     let nats = Nats::start();
-    let link = Link::to(nats.address());
-    let cut_off = relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2"), ("AEP_CLUSTER_ISOLATION_TIME", "3")]);
-    let (other, sent) = (nats.relay(), events("s", 0..3));
-    let (mut stream, mut socket) = (Sse::subscribe(&cut_off, &[]), Ws::consumer(&cut_off, "{}"));
+    let link = NatsProxy::start(nats.address());
+    let cut_off =
+        start_clustered_relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2"), ("AEP_CLUSTER_ISOLATION_TIME", "3")]);
+    let (other, sent) = (nats.start_relay(), events("s", 0..3));
+    let (mut stream, mut socket) = (Sse::subscribe(&cut_off, &[]), Ws::connect_consumer(&cut_off, "{}"));
     other.publish(&sent[..1]);
     stream.expect(&sent[..1]);
     socket.expect(&sent[..1]);
     assert!(is_ready(&cut_off));
 
-    link.hold(true, true);
-    for response in
-        [cut_off.post(&sent[1]), cut_off.get("/stream"), Ws::refused(&cut_off, upgrade_request(&cut_off, &[]))]
-    {
-        response.expect_refusal(503, "busy");
-        assert_eq!(response.field("retry-after"), Some("1"));
+    link.hold_traffic(true, true);
+    for response in [
+        cut_off.post(&sent[1]),
+        cut_off.get("/stream"),
+        Ws::expect_upgrade_rejected(&cut_off, upgrade_request(&cut_off, &[])),
+    ] {
+        response.expect_error(503, "busy");
+        assert_eq!(response.header("retry-after"), Some("1"));
     }
     assert!(!is_ready(&cut_off) && cut_off.metric("cluster_lag_seconds", "") >= 2);
     other.publish(&sent[1..]);
-    let closing = socket.json();
+    let closing = socket.read_json();
     assert!(closing["type"] == "closing" && closing.to_string().contains(r#""seq":0"#), "{closing}");
-    assert!(stream.chunk().unwrap().starts_with(b"retry: ") && stream.chunk().is_none());
+    assert!(stream.read_chunk().unwrap().starts_with(b"retry: ") && stream.read_chunk().is_none());
 
-    link.release();
+    link.release_traffic();
     wait_until("the relay recovers", || is_ready(&cut_off));
-    assert_eq!(replay(&cut_off, &after(&["s"], 0)), sent[1..]);
+    assert_eq!(replay(&cut_off, &resume_after_param(&["s"], 0)), sent[1..]);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
 fn stalled_nats_applies_backpressure_and_loses_nothing() {
     let nats = Nats::start();
-    let relay = relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_BYTES", "1MiB"), ("AEP_CLUSTER_ISOLATION_TIME", "0")]);
-    let emitter = Ws::hello(&relay, "emitter", "e").into_http();
+    let relay = start_clustered_relay(
+        &nats.url(),
+        &[("AEP_CLUSTER_PUBLISH_BYTES", "1MiB"), ("AEP_CLUSTER_ISOLATION_TIME", "0")],
+    );
+    let emitter = Ws::connect_as(&relay, "emitter", "e").into_http();
     emitter.stream().set_write_timeout(Some(Duration::from_millis(500))).unwrap();
     nats.signal("STOP");
     let frames =
@@ -115,14 +123,14 @@ fn stalled_nats_applies_backpressure_and_loses_nothing() {
 #[ignore = "needs nats-server"]
 fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
     let nats = Nats::start();
-    let relay = relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]);
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]);
     let (sent, unrouted) = (events("s", 0..2), command("control.cancel", "s").build());
     let mixed =
         format!("aep-cluster 1 ff 1 1\n{{\n!{{\"what\":1}}\n!{}\n{unrouted}\n{}\n", "[".repeat(100_000), sent[0]);
     for garbage in ["", "hello", "aep-cluster 7"] {
         nats.request("aep.aep.log.x", garbage);
     }
-    nats.request(&crate::nats::subject("s"), &mixed);
+    nats.request(&crate::nats::session_subject("s"), &mixed);
     relay.publish(&sent[1..]);
     assert_eq!((replay(&relay, "all"), relay.metric("cluster_rejected", "")), (sent, 7));
     nats.request("aep.aep.log.c", "aep-cluster 2 ff 2\n");
@@ -133,7 +141,7 @@ fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
 #[ignore = "needs nats-server"]
 fn record_stored_again_by_a_retry_is_applied_once() {
     let nats = Nats::start();
-    let (relay, sent) = (nats.relay(), events("s", 0..5));
+    let (relay, sent) = (nats.start_relay(), events("s", 0..5));
     let mut consumer = Sse::subscribe(&relay, &[]);
     for (number, floor) in [(2, 1), (1, 1), (2, 1), (3, 3), (1, 1), (3, 3), (4, 4)] {
         nats.request("aep.aep.log.x", &format!("aep-cluster 1 ff {number} {floor}\n{}\n", sent[number]));
@@ -146,8 +154,8 @@ fn record_stored_again_by_a_retry_is_applied_once() {
 fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
     let nats = Nats::start();
     let bytes = [("AEP_CLUSTER_BYTES", "4MiB")];
-    let (home, behind) = (relay(&nats.url(), &bytes), relay(&nats.url(), &bytes));
-    let (mut consumer, sent) = (Ws::consumer(&behind, r#"{"session":"s"}"#), events("s", 0..3));
+    let (home, behind) = (start_clustered_relay(&nats.url(), &bytes), start_clustered_relay(&nats.url(), &bytes));
+    let (mut consumer, sent) = (Ws::connect_consumer(&behind, r#"{"session":"s"}"#), events("s", 0..3));
     home.publish(&sent[..1]);
     consumer.expect(&sent[..1]);
     behind.signal("STOP");
@@ -157,9 +165,9 @@ fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
         batch.chunks(1).for_each(|event| home.publish(event));
     }
     behind.signal("CONT");
-    assert_eq!(consumer.json()["type"], "closing");
+    assert_eq!(consumer.read_json()["type"], "closing");
     wait_until("the relay recovers", || is_ready(&behind));
-    assert_eq!(replay(&behind, &after(&["s"], 0)), ["replay-exhausted s 0:2", &sent[2]]);
+    assert_eq!(replay(&behind, &resume_after_param(&["s"], 0)), ["replay-exhausted s 0:2", &sent[2]]);
     assert!(behind.metric("cluster_gaps", "") > 0);
 }
 
@@ -167,25 +175,25 @@ fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
 #[ignore = "needs nats-server"]
 fn deleted_stream_is_recreated_and_reported() {
     let nats = Nats::start();
-    let (relay, sent) = (nats.relay(), events("s", 0..11));
+    let (relay, sent) = (nats.start_relay(), events("s", 0..11));
     sent[..10].chunks(1).for_each(|event| relay.publish(event));
     nats.request("$JS.API.STREAM.DELETE.AEP_aep", "");
     wait_until("the relay starts over", || relay.metric("cluster_gaps", "") == 1 && is_ready(&relay));
     relay.publish(&sent[10..]);
-    assert_eq!(replay(&relay, &after(&["s"], 0)), ["replay-exhausted s 0:10", &sent[10]]);
+    assert_eq!(replay(&relay, &resume_after_param(&["s"], 0)), ["replay-exhausted s 0:10", &sent[10]]);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn full_nats_store_refuses_publishers_until_there_is_room() {
-    let nats = Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 5MB }");
-    let relay = relay(&nats.url(), &[("AEP_CLUSTER_BYTES", "4MiB"), ("AEP_CLUSTER_PUBLISH_TIME", "2")]);
+fn full_nats_store_rejects_publishers_until_space_is_freed() {
+    let nats = Nats::start_with(ServerSandbox::new(), "jetstream { store_dir: store, max_file_store: 5MB }");
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_BYTES", "4MiB"), ("AEP_CLUSTER_PUBLISH_TIME", "2")]);
     let sent = events("s", 0..3);
     relay.publish(&sent[..1]);
     nats.request("$JS.API.STREAM.CREATE.other", r#"{"name":"other"}"#);
     let filler = "x".repeat(1_000_000);
     (0..6).for_each(|_| drop(nats.request("other", &filler)));
-    relay.post(&sent[1]).expect_refusal(503, "busy");
+    relay.post(&sent[1]).expect_error(503, "busy");
     wait_until("the cause is logged", || !is_ready(&relay) && relay.stderr().contains("insufficient resources"));
     nats.request("$JS.API.STREAM.DELETE.other", "");
     wait_until("the relay recovers", || is_ready(&relay));

@@ -7,32 +7,32 @@ mod clients;
 mod commands;
 mod credentials;
 mod cursors;
+mod deployment;
 mod events;
 mod failures;
 mod faults;
-mod groups;
-mod limits;
 #[cfg(feature = "client")]
-mod lists;
-mod losses;
+mod history_lists;
+mod limits;
+mod lost_records;
 mod model;
 mod nats;
 mod nginx;
-mod operation;
 mod questions;
 mod random;
 mod restarts;
-mod rewinds;
+mod stream_rollback;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]
 mod support;
+mod team_groups;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../interop/tool.rs"]
 mod tool;
 
 use std::ops::Range;
 
-use support::{Http, Message, Relay, Response, Sse, event, numbered as events};
+use support::{Http, Message, Relay, Response, Sse, event, numbered_events as events};
 
 fn large_events(session: &str, seqs: Range<u64>, bytes: usize) -> Vec<String> {
     let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(bytes));
@@ -40,7 +40,7 @@ fn large_events(session: &str, seqs: Range<u64>, bytes: usize) -> Vec<String> {
 }
 
 /// Returns a `from` parameter that resumes each session after `seq`.
-fn after(sessions: &[&str], seq: u64) -> String {
+fn resume_after_param(sessions: &[&str], seq: u64) -> String {
     let positions = sessions.iter().map(|session| serde_json::json!({ "session": session, "epoch": 0, "seq": seq }));
     positions.collect::<serde_json::Value>().to_string()
 }
@@ -53,14 +53,14 @@ fn replay(relay: &Relay, from: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn admin(relay: &Relay, path: &str) -> Response {
-    let mut http = Http::to(relay.admin_address());
+fn admin_get(relay: &Relay, path: &str) -> Response {
+    let mut http = Http::connect_to(relay.admin_address());
     http.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
-    http.response()
+    http.read_response()
 }
 
 fn is_ready(relay: &Relay) -> bool {
-    let status = admin(relay, "/readyz").status;
+    let status = admin_get(relay, "/readyz").status;
     assert!(status == 200 || status == 503, "{status}");
     status == 200
 }

@@ -22,12 +22,12 @@ pub const TOKEN: &str = "sesame";
 pub const JETSTREAM: &str = "jetstream { store_dir: store }";
 
 /// A directory and a loopback IP address for one server, so that its ports stay its own across restarts.
-pub struct Site {
+pub struct ServerSandbox {
     pub ip: Ipv4Addr,
     pub directory: PathBuf,
 }
 
-impl Site {
+impl ServerSandbox {
     pub fn new() -> Self {
         static NEXT: AtomicU8 = AtomicU8::new(2);
         let [.., high, low] = std::process::id().to_be_bytes();
@@ -47,7 +47,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for ServerSandbox {
     fn drop(&mut self) {
         // A failed test keeps the server's log and store.
         if !thread::panicking() {
@@ -58,15 +58,15 @@ impl Drop for Site {
 
 pub struct Nats {
     child: Child,
-    pub site: Site,
+    pub site: ServerSandbox,
 }
 
 impl Nats {
     pub fn start() -> Self {
-        Self::with(Site::new(), JETSTREAM)
+        Self::start_with(ServerSandbox::new(), JETSTREAM)
     }
 
-    pub fn with(site: Site, config: &str) -> Self {
+    pub fn start_with(site: ServerSandbox, config: &str) -> Self {
         site.configure(config);
         let nats = Self { child: Self::spawn(&site), site };
         wait_until("NATS listens", || TcpStream::connect(nats.address()).is_ok());
@@ -74,27 +74,27 @@ impl Nats {
     }
 
     /// Starts three clustered servers. `routes[a][b]` carries the connections that server `a` opens to server `b`.
-    pub fn three() -> (Vec<Self>, Vec<Vec<Link>>) {
-        Self::three_with("")
+    pub fn start_cluster() -> (Vec<Self>, Vec<Vec<NatsProxy>>) {
+        Self::start_cluster_with("")
     }
 
-    pub fn three_with(config: &str) -> (Vec<Self>, Vec<Vec<Link>>) {
-        let sites = [Site::new(), Site::new(), Site::new()];
-        let routes: Vec<Vec<Link>> =
-            (0..3).map(|_| sites.iter().map(|to| Link::to(to.address(16222))).collect()).collect();
-        let start = |(index, site): (usize, Site)| {
+    pub fn start_cluster_with(config: &str) -> (Vec<Self>, Vec<Vec<NatsProxy>>) {
+        let sites = [ServerSandbox::new(), ServerSandbox::new(), ServerSandbox::new()];
+        let routes: Vec<Vec<NatsProxy>> =
+            (0..3).map(|_| sites.iter().map(|to| NatsProxy::start(to.address(16222))).collect()).collect();
+        let start = |(index, site): (usize, ServerSandbox)| {
             let urls: Vec<String> = (0..3).filter(|to| *to != index).map(|to| routes[index][to].url()).collect();
             // Nothing listens on the advertised port, so neither servers nor relays can bypass the links.
             let (listen, unused) = (site.address(16222), site.address(16223));
             let cluster = format!(
                 "name: test, listen: \"{listen}\", advertise: \"{unused}\", no_advertise: true, routes: {urls:?}"
             );
-            Self::with(site, &format!("{JETSTREAM}\n{config}\nserver_name: n{index}\ncluster {{ {cluster} }}"))
+            Self::start_with(site, &format!("{JETSTREAM}\n{config}\nserver_name: n{index}\ncluster {{ {cluster} }}"))
         };
         (sites.into_iter().enumerate().map(start).collect(), routes)
     }
 
-    fn spawn(site: &Site) -> Child {
+    fn spawn(site: &ServerSandbox) -> Child {
         let mut command = Command::new(require::program("nats-server"));
         command.args(["-c", "nats.conf"]).current_dir(&site.directory).stdin(Stdio::null()).spawn().unwrap()
     }
@@ -108,8 +108,8 @@ impl Nats {
     }
 
     #[track_caller]
-    pub fn relay(&self) -> Relay {
-        relay(&self.url(), &[])
+    pub fn start_relay(&self) -> Relay {
+        start_clustered_relay(&self.url(), &[])
     }
 
     /// Returns the server's major and minor version.
@@ -152,9 +152,10 @@ impl Nats {
         let mut client = RawClient::connect(self);
         let request = br#"{"deliver_subject":"inbox.chunks","no_consumers":true}"#;
         client.publish(&format!("$JS.API.STREAM.SNAPSHOT.{stream}"), request);
-        let reply: serde_json::Value = serde_json::from_slice(&client.message(REPLIES)).unwrap();
+        let reply: serde_json::Value = serde_json::from_slice(&client.next_message(REPLIES)).unwrap();
         assert!(reply["error"].is_null(), "{reply}");
-        let chunks = std::iter::repeat_with(|| client.message(CHUNKS)).take_while(|chunk| !chunk.is_empty()).collect();
+        let chunks =
+            std::iter::repeat_with(|| client.next_message(CHUNKS)).take_while(|chunk| !chunk.is_empty()).collect();
         (serde_json::json!({ "config": reply["config"], "state": reply["state"] }), chunks)
     }
 
@@ -164,7 +165,7 @@ impl Nats {
         let mut client = RawClient::connect(self);
         for chunk in chunks.iter().chain([&Vec::new()]) {
             client.publish(reply["deliver_subject"].as_str().unwrap(), chunk);
-            let reply = String::from_utf8(client.message(REPLIES)).unwrap();
+            let reply = String::from_utf8(client.next_message(REPLIES)).unwrap();
             assert!(!reply.starts_with("-ERR") && !reply.contains("\"error\""), "{reply}");
         }
     }
@@ -196,7 +197,7 @@ impl RawClient {
     }
 
     /// Returns the payload of a subscription's next message.
-    fn message(&mut self, subscription: usize) -> Vec<u8> {
+    fn next_message(&mut self, subscription: usize) -> Vec<u8> {
         while self.received[subscription].is_empty() {
             self.receive();
         }
@@ -223,7 +224,7 @@ impl Drop for Nats {
 }
 
 /// Returns the subject of a session's records.
-pub fn subject(session: &str) -> String {
+pub fn session_subject(session: &str) -> String {
     format!("aep.aep.log.s.{}", URL_SAFE_NO_PAD.encode(&Sha256::digest(session)[..16]))
 }
 
@@ -235,16 +236,16 @@ pub fn configure(options: &mut Options, url: &str, settings: &[(&str, &str)]) {
 }
 
 #[track_caller]
-pub fn relay(url: &str, settings: &[(&str, &str)]) -> Relay {
+pub fn start_clustered_relay(url: &str, settings: &[(&str, &str)]) -> Relay {
     Relay::start(|options| configure(options, url, settings))
 }
 
 /// A proxy in front of a NATS server.
-pub struct Link(Proxy);
+pub struct NatsProxy(Proxy);
 
-impl Link {
-    pub fn to(server: SocketAddr) -> Self {
-        Self(Proxy::to(server).without_half_close())
+impl NatsProxy {
+    pub fn start(server: SocketAddr) -> Self {
+        Self(Proxy::forward_to(server).without_half_close())
     }
 
     pub fn url(&self) -> String {
@@ -252,7 +253,7 @@ impl Link {
     }
 }
 
-impl Deref for Link {
+impl Deref for NatsProxy {
     type Target = Proxy;
 
     fn deref(&self) -> &Proxy {

@@ -5,14 +5,14 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use crate::nats::Site;
+use crate::nats::ServerSandbox;
 use crate::support::{Relay, wait_until};
 use crate::tool::Program;
 
 /// Starts nginx and returns its address. `upstreams` gives the relay for each host name in `config`.
 pub fn start<'a>(
     nginx: &Path,
-    site: &Site,
+    site: &ServerSandbox,
     config: &str,
     upstreams: impl Iterator<Item = (String, &'a Relay)>,
 ) -> (Program, SocketAddr) {

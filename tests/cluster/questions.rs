@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::nats::{Nats, relay};
-use crate::restarts::{SMALL_BUFFERS, fill};
+use crate::nats::{Nats, start_clustered_relay};
+use crate::restarts::{SMALL_BUFFERS, publish_beyond_buffers};
 use crate::support::routing::expect_routed;
 use crate::support::{EventBuilder, Http, Relay, Ws, command, event, request, wait_until};
 use crate::{is_ready, replay};
@@ -14,8 +14,8 @@ fn question(session: &str, seq: u64, id: &str) -> EventBuilder {
     event(session, seq).kind("attention.requested").id(id).data(r#"{"kind":"permission","prompt":"Deploy?"}"#)
 }
 
-fn closing(kind: &str, session: &str, seq: u64, id: &str) -> EventBuilder {
-    event(session, seq).kind(kind).text("subject", id)
+fn closing_event(kind: &str, session: &str, seq: u64, id: &str) -> EventBuilder {
+    event(session, seq).kind(kind).string_field("subject", id)
 }
 
 fn parse(event: &str) -> Value {
@@ -23,32 +23,32 @@ fn parse(event: &str) -> Value {
 }
 
 #[track_caller]
-fn page(relay: &Relay) -> Value {
+fn fetch_questions(relay: &Relay) -> Value {
     let response = relay.get("/questions?limit=1000");
     assert_eq!(response.status, 200, "{}", response.text());
     response.json()
 }
 
-fn ids(page: &Value) -> Vec<&str> {
+fn question_ids(page: &Value) -> Vec<&str> {
     page["questions"].as_array().unwrap().iter().map(|item| item["event"]["id"].as_str().unwrap()).collect()
 }
 
 #[track_caller]
-fn ready_relay(nats: &Nats, settings: &[(&str, &str)]) -> Relay {
-    let relay = relay(&nats.url(), settings);
+fn start_ready_relay(nats: &Nats, settings: &[(&str, &str)]) -> Relay {
+    let relay = start_clustered_relay(&nats.url(), settings);
     wait_until("the relay is ready", || is_ready(&relay));
     relay
 }
 
 /// Waits until every relay lists only `request`, with this reason why it cannot be answered, or as answerable.
 #[track_caller]
-fn wait_for_reason(relays: &[Relay], request: &str, reason: Option<&str>) {
+fn wait_for_unanswerable_reason(relays: &[Relay], request: &str, reason: Option<&str>) {
     let mut item = json!({ "event": parse(request), "answerable": reason.is_none() });
     if let Some(reason) = reason {
         item["reason"] = json!(reason);
     }
     for relay in relays {
-        wait_until(&format!("the reason is {reason:?}"), || page(relay)["questions"] == json!([item]));
+        wait_until(&format!("the reason is {reason:?}"), || fetch_questions(relay)["questions"] == json!([item]));
     }
 }
 
@@ -56,46 +56,47 @@ fn wait_for_reason(relays: &[Relay], request: &str, reason: Option<&str>) {
 #[ignore = "needs nats-server"]
 fn a_question_of_an_agent_on_another_relay_is_listed_at_once_and_can_be_answered() {
     let nats = Nats::start();
-    let relays = [nats.relay(), nats.relay()];
-    let mut agent = Ws::hello(&relays[0], "both", "coder");
+    let relays = [nats.start_relay(), nats.start_relay()];
+    let mut agent = Ws::connect_as(&relays[0], "both", "coder");
     let asked = question("s", 0, "q").build();
-    agent.text(&asked);
-    agent.sync();
-    assert_eq!(page(&relays[1])["questions"], json!([{ "event": parse(&asked), "answerable": true }]));
+    agent.send_text(&asked);
+    agent.sync_with_ping();
+    assert_eq!(fetch_questions(&relays[1])["questions"], json!([{ "event": parse(&asked), "answerable": true }]));
 
-    let answer = command("control.attention.respond", "s").text("subject", "q").build();
-    let mut user = Ws::hello(&relays[1], "consumer", "user");
-    user.text(&answer);
+    let answer = command("control.attention.respond", "s").string_field("subject", "q").build();
+    let mut user = Ws::connect_as(&relays[1], "consumer", "user");
+    user.send_text(&answer);
     agent.expect(&[&answer]);
-    assert_eq!(ids(&page(&relays[1])), ["q"], "only the agent's report closes the question");
-    agent.text(closing("attention.answered", "s", 1, "q").build());
-    agent.sync();
-    relays.iter().for_each(|relay| assert_eq!(page(relay)["questions"], json!([])));
+    assert_eq!(question_ids(&fetch_questions(&relays[1])), ["q"], "only the agent's report closes the question");
+    agent.send_text(closing_event("attention.answered", "s", 1, "q").build());
+    agent.sync_with_ping();
+    relays.iter().for_each(|relay| assert_eq!(fetch_questions(relay)["questions"], json!([])));
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn the_reason_follows_the_claims_on_every_relay() {
+fn why_a_question_is_unanswerable_follows_the_claims_on_every_relay() {
     let nats = Nats::start();
-    let relays = [nats.relay(), nats.relay(), nats.relay()];
+    let relays = [nats.start_relay(), nats.start_relay(), nats.start_relay()];
     let asked = question("s", 0, "q").build();
-    let mut limited = Ws::hello_with(&relays[0], "both", "limited", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    limited.text(&asked);
-    wait_for_reason(&relays, &asked, Some("unsupported"));
+    let mut limited =
+        Ws::connect_with_capabilities(&relays[0], "both", "limited", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    limited.send_text(&asked);
+    wait_for_unanswerable_reason(&relays, &asked, Some("unsupported"));
 
-    let mut agent = Ws::hello(&relays[1], "both", "coder");
-    agent.text(event("s", 1).kind("progress.step").build());
-    wait_for_reason(&relays, &asked, Some("ambiguous"));
+    let mut agent = Ws::connect_as(&relays[1], "both", "coder");
+    agent.send_text(event("s", 1).kind("progress.step").build());
+    wait_for_unanswerable_reason(&relays, &asked, Some("ambiguous"));
     limited.close();
-    wait_for_reason(&relays, &asked, None);
+    wait_for_unanswerable_reason(&relays, &asked, None);
     agent.close();
-    wait_for_reason(&relays, &asked, Some("no-route"));
+    wait_for_unanswerable_reason(&relays, &asked, Some("no-route"));
 
-    let mut returned = Ws::hello(&relays[2], "both", "coder");
-    wait_for_reason(&relays, &asked, None);
-    let answer = command("control.attention.respond", "s").text("subject", "q").build();
-    let mut user = Ws::hello(&relays[0], "consumer", "user");
-    user.text(&answer);
+    let mut returned = Ws::connect_as(&relays[2], "both", "coder");
+    wait_for_unanswerable_reason(&relays, &asked, None);
+    let answer = command("control.attention.respond", "s").string_field("subject", "q").build();
+    let mut user = Ws::connect_as(&relays[0], "consumer", "user");
+    user.send_text(&answer);
     returned.expect(&[&answer]);
 }
 
@@ -103,13 +104,13 @@ fn the_reason_follows_the_claims_on_every_relay() {
 #[ignore = "needs nats-server"]
 fn a_restarted_relay_lists_the_open_questions_among_the_records_that_it_only_indexes() {
     let nats = Nats::start();
-    let mut first = nats.relay();
-    let moved = |session: &str| closing("attention.timeout", session, 1, session).agent("codex");
+    let mut first = nats.start_relay();
+    let moved = |session: &str| closing_event("attention.timeout", session, 1, session).agent("codex");
     let endings = |session: &str| {
         [
-            vec![closing("attention.answered", session, 1, session)],
-            vec![event(session, 1).kind("attention.resolved").text("cause", session)],
-            vec![closing("attention.timeout", session, 1, session)],
+            vec![closing_event("attention.answered", session, 1, session)],
+            vec![event(session, 1).kind("attention.resolved").string_field("cause", session)],
+            vec![closing_event("attention.timeout", session, 1, session)],
             vec![event(session, 1).kind("run.failed")],
             vec![event(session, 1).kind("session.ended")],
             vec![event(session, 0).kind("progress.step").epoch(1)],
@@ -130,56 +131,56 @@ fn a_restarted_relay_lists_the_open_questions_among_the_records_that_it_only_ind
     }
     first.publish(&[question("open", 0, "open").build(), event("open", 1).kind("tool.completed").build()]);
     first.publish(&[question("moved", 0, "moved").build(), moved("moved").build()]);
-    fill(&first);
+    publish_beyond_buffers(&first);
     first.publish(&after_refill_begins);
     first.publish(&[question("recent", 0, "recent").build()]);
-    let before = page(&first);
-    assert_eq!(ids(&before), ["recent", "moved", "open"]);
+    let before = fetch_questions(&first);
+    assert_eq!(question_ids(&before), ["recent", "moved", "open"]);
     first.kill();
 
-    let restarted = ready_relay(&nats, &SMALL_BUFFERS);
+    let restarted = start_ready_relay(&nats, &SMALL_BUFFERS);
     assert!(restarted.metric("events_in", "") < 100, "old events should only be indexed");
-    assert_eq!(page(&restarted)["questions"], before["questions"]);
-    restarted.publish(&[closing("attention.resolved", "open", 2, "open").build()]);
-    assert_eq!(ids(&page(&restarted)), ["recent", "moved"]);
+    assert_eq!(fetch_questions(&restarted)["questions"], before["questions"]);
+    restarted.publish(&[closing_event("attention.resolved", "open", 2, "open").build()]);
+    assert_eq!(question_ids(&fetch_questions(&restarted)), ["recent", "moved"]);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
 fn an_agent_gets_its_claim_back_from_a_relay_that_has_only_indexed_it() {
     let nats = Nats::start();
-    let mut first = nats.relay();
+    let mut first = nats.start_relay();
     let asked = question("s", 0, "q").build();
-    let mut agent = Ws::hello(&first, "both", "coder");
-    agent.text(&asked);
-    agent.sync();
-    fill(&first);
+    let mut agent = Ws::connect_as(&first, "both", "coder");
+    agent.send_text(&asked);
+    agent.sync_with_ping();
+    publish_beyond_buffers(&first);
     first.kill();
 
-    let restarted = [ready_relay(&nats, &SMALL_BUFFERS)];
-    wait_for_reason(&restarted, &asked, Some("no-route"));
-    let _returned = Ws::hello(&restarted[0], "both", "coder");
-    wait_for_reason(&restarted, &asked, None);
+    let restarted = [start_ready_relay(&nats, &SMALL_BUFFERS)];
+    wait_for_unanswerable_reason(&restarted, &asked, Some("no-route"));
+    let _returned = Ws::connect_as(&restarted[0], "both", "coder");
+    wait_for_unanswerable_reason(&restarted, &asked, None);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
 fn a_second_socket_on_another_relay_does_not_take_a_restored_claim() {
     let nats = Nats::start();
-    let relays = [nats.relay(), nats.relay()];
+    let relays = [nats.start_relay(), nats.start_relay()];
     let asked = question("s", 0, "q").build();
-    let mut first = Ws::hello(&relays[0], "both", "coder");
-    first.text(&asked);
-    first.sync();
+    let mut first = Ws::connect_as(&relays[0], "both", "coder");
+    first.send_text(&asked);
+    first.sync_with_ping();
     first.close();
-    wait_for_reason(&relays, &asked, Some("no-route"));
-    let mut agent = Ws::hello(&relays[0], "both", "coder");
-    wait_for_reason(&relays, &asked, None);
+    wait_for_unanswerable_reason(&relays, &asked, Some("no-route"));
+    let mut agent = Ws::connect_as(&relays[0], "both", "coder");
+    wait_for_unanswerable_reason(&relays, &asked, None);
     // This request passes every owner after the news of the restored claim.
-    page(&relays[1]);
-    let mut second = Ws::hello(&relays[1], "both", "coder");
-    second.sync();
-    expect_routed(&mut Ws::hello(&relays[1], "consumer", "user"), "s", &mut agent);
+    fetch_questions(&relays[1]);
+    let mut second = Ws::connect_as(&relays[1], "both", "coder");
+    second.sync_with_ping();
+    expect_routed(&mut Ws::connect_as(&relays[1], "consumer", "user"), "s", &mut agent);
 }
 
 #[test]
@@ -196,7 +197,7 @@ fn a_principal_that_floods_questions_pushes_out_only_its_own_on_every_relay() {
     fs::write(&config, entries.concat()).unwrap();
     // Each relay has one table of 128 KiB.
     let settings = [&SMALL_BUFFERS[..], &[("AEP_CONFIG", config.to_str().unwrap())]].concat();
-    let relays = [ready_relay(&nats, &settings), ready_relay(&nats, &settings)];
+    let relays = [start_ready_relay(&nats, &settings), start_ready_relay(&nats, &settings)];
     let data = json!({ "kind": "permission", "prompt": "x".repeat(1000) }).to_string();
     let ask = |relay: &Relay, principal: &str, numbers: std::ops::Range<u64>| {
         let names = numbers.map(|number| format!("{principal}-{number}"));
@@ -206,14 +207,15 @@ fn a_principal_that_floods_questions_pushes_out_only_its_own_on_every_relay() {
         assert_eq!(Http::exchange(relay, request("POST", "/events", &headers, body.as_bytes())).1.status, 202);
     };
     ask(&relays[0], "quiet", 0..5);
-    assert_eq!(page(&relays[1])["incomplete"], Value::Null);
+    assert_eq!(fetch_questions(&relays[1])["incomplete"], Value::Null);
     (0..30).for_each(|batch| ask(&relays[batch as usize % 2], "noisy", batch * 50..(batch + 1) * 50));
     ask(&relays[1], "quiet", 5..10);
 
     // The third relay reads the first questions from records that it only indexes.
-    for relay in relays.iter().chain([&ready_relay(&nats, &settings)]) {
-        let page = page(relay);
-        let (mut quiet, noisy): (Vec<_>, Vec<_>) = ids(&page).into_iter().partition(|id| id.starts_with("quiet"));
+    for relay in relays.iter().chain([&start_ready_relay(&nats, &settings)]) {
+        let page = fetch_questions(relay);
+        let (mut quiet, noisy): (Vec<_>, Vec<_>) =
+            question_ids(&page).into_iter().partition(|id| id.starts_with("quiet"));
         quiet.sort_unstable();
         assert_eq!(quiet, Vec::from_iter((0..10).map(|number| format!("quiet-{number}"))));
         assert!((1..64).contains(&noisy.len()), "{} questions do not fit half of the table", noisy.len());
@@ -224,13 +226,13 @@ fn a_principal_that_floods_questions_pushes_out_only_its_own_on_every_relay() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_question_goes_when_the_age_limit_removes_its_request() {
+fn a_question_is_unlisted_when_the_age_limit_removes_its_request() {
     let nats = Nats::start();
     let small = [("AEP_MAX_SESSIONS", "1"), ("AEP_CORES", "1")];
-    let relays = [nats.relay(), relay(&nats.url(), &small)];
+    let relays = [nats.start_relay(), start_clustered_relay(&nats.url(), &small)];
     relays[0].publish(&[question("quiet", 0, "q1").build()]);
     relays[0].publish(&[question("busy", 0, "q2").build()]);
-    relays.iter().for_each(|relay| assert_eq!(ids(&page(relay)), ["q2", "q1"]));
+    relays.iter().for_each(|relay| assert_eq!(question_ids(&fetch_questions(relay)), ["q2", "q1"]));
 
     // The limit is lowered only now, so that the questions cannot expire before they were seen.
     let mut config = nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["config"].take();
@@ -241,10 +243,10 @@ fn a_question_goes_when_the_age_limit_removes_its_request() {
     for relay in &relays {
         wait_until("the questions expire", || {
             relay.publish(&[event("busy", seqs.next().unwrap()).kind("progress.step").build()]);
-            ids(&page(relay)).is_empty()
+            question_ids(&fetch_questions(relay)).is_empty()
         });
         assert!(!replay(relay, "all").concat().contains("attention.requested"));
-        assert_eq!(page(relay)["incomplete"], Value::Null);
+        assert_eq!(fetch_questions(relay)["incomplete"], Value::Null);
         wait_until("the metric follows", || relay.metric("open_questions", "") == 0);
     }
 }

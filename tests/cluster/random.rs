@@ -1,7 +1,7 @@
 //! Repeatable choices for the seeded tests.
 
 /// Reads a seed or a number of rounds from the environment.
-pub fn setting(name: &str, default: u64) -> u64 {
+pub fn number_from_env(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |value| value.parse().unwrap())
 }
 

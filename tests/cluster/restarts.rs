@@ -4,16 +4,16 @@ use std::os::unix::net::UnixDatagram;
 
 use serde_json::json;
 
-use crate::limits::account;
-use crate::nats::{JETSTREAM, Link, Nats, Site, relay, subject};
+use crate::limits::account_config;
+use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, session_subject, start_clustered_relay};
 use crate::support::{DEADLINE, Relay, wait_until};
-use crate::{admin, after, events, is_ready, large_events, replay};
+use crate::{admin_get, events, is_ready, large_events, replay, resume_after_param};
 
 pub(crate) const SMALL_BUFFERS: [(&str, &str); 3] =
     [("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")];
 
 /// Publishes the session `old`, and then 12 MB of another. Returns the events of `old`.
-pub(crate) fn fill(relay: &Relay) -> Vec<String> {
+pub(crate) fn publish_beyond_buffers(relay: &Relay) -> Vec<String> {
     let old = events("old", 0..5);
     relay.publish(&old);
     large_events("filler", 0..200, 60_000).chunks(1).for_each(|event| relay.publish(event));
@@ -27,16 +27,17 @@ fn stream_state(nats: &Nats, member: &str) -> u64 {
 #[test]
 #[ignore = "needs nats-server"]
 fn a_killed_relay_lists_and_resumes_with_three_consumers_once_it_is_ready() {
-    let nats = Nats::with(Site::new(), &format!("{JETSTREAM}\n{}", account("{ max_consumers: 3 }", "")));
-    let mut killed = nats.relay();
-    let old = fill(&killed);
+    let nats =
+        Nats::start_with(ServerSandbox::new(), &format!("{JETSTREAM}\n{}", account_config("{ max_consumers: 3 }", "")));
+    let mut killed = nats.start_relay();
+    let old = publish_beyond_buffers(&killed);
     killed.kill();
-    let link = Link::to(nats.address());
+    let link = NatsProxy::start(nats.address());
     link.delay(20);
-    let restarted = relay(&link.url(), &SMALL_BUFFERS);
+    let restarted = start_clustered_relay(&link.url(), &SMALL_BUFFERS);
     wait_until("the relay is ready", || is_ready(&restarted));
     assert!(stream_state(&nats, "consumer_count") <= 2, "one consumer should be free for loads");
-    assert_eq!(replay(&restarted, &after(&["old"], 1)), old[2..]);
+    assert_eq!(replay(&restarted, &resume_after_param(&["old"], 1)), old[2..]);
     assert_eq!(restarted.get("/history").json()["sessions"][1]["events"], 5);
     assert!(restarted.metric("events_in", "") < 100, "old events should only be indexed");
 }
@@ -45,22 +46,25 @@ fn a_killed_relay_lists_and_resumes_with_three_consumers_once_it_is_ready() {
 #[ignore = "needs nats-server"]
 fn an_indexing_relay_passes_startup_probes_and_joins_only_afterwards() {
     let nats = Nats::start();
-    let other = nats.relay();
-    fill(&other);
+    let other = nats.start_relay();
+    publish_beyond_buffers(&other);
     let path = nats.site.directory.join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(DEADLINE)).unwrap();
     // The link passes at most 64 KiB in 200 ms, so indexing would take more than half a minute.
-    let link = Link::to(nats.address());
+    let link = NatsProxy::start(nats.address());
     link.delay(200);
-    let starting = relay(&link.url(), &[&SMALL_BUFFERS[..], &[("NOTIFY_SOCKET", path.to_str().unwrap())]].concat());
+    let starting = start_clustered_relay(
+        &link.url(),
+        &[&SMALL_BUFFERS[..], &[("NOTIFY_SOCKET", path.to_str().unwrap())]].concat(),
+    );
     wait_until("systemd is notified", || {
         let mut message = [0; 512];
         let length = systemd.recv(&mut message).unwrap();
         String::from_utf8_lossy(&message[..length]).contains("READY=1")
     });
     wait_until("progress is logged", || starting.stderr().contains("indexing the NATS stream"));
-    assert_eq!(admin(&starting, "/livez").status, 200);
+    assert_eq!(admin_get(&starting, "/livez").status, 200);
     assert!(!is_ready(&starting));
     wait_until("indexing does not count as lag", || starting.metric("cluster_lag_seconds", "") == 0);
     assert_eq!(other.metric("cluster_members", ""), 1);
@@ -72,36 +76,36 @@ fn an_indexing_relay_passes_startup_probes_and_joins_only_afterwards() {
 #[ignore = "needs nats-server"]
 fn a_purged_session_leaves_the_others_listed() {
     let nats = Nats::start();
-    let first = nats.relay();
+    let first = nats.start_relay();
     // One record of `s` is missing among the records that are only indexed, and one among those of the refill.
     first.publish(&events("s", 0..1));
-    let old = fill(&first);
+    let old = publish_beyond_buffers(&first);
     first.publish(&events("s", 1..2));
     first.publish(&events("new", 0..1));
     drop(first);
-    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": subject("s") }).to_string());
-    let restarted = relay(&nats.url(), &SMALL_BUFFERS);
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
+    let restarted = start_clustered_relay(&nats.url(), &SMALL_BUFFERS);
     wait_until("the relay is ready", || is_ready(&restarted));
     let list = restarted.get("/history").json();
     let names = list["sessions"].as_array().unwrap().iter().map(|entry| &entry["session"]);
     assert_eq!(Vec::from_iter(names), ["new", "filler", "old"]);
     assert_eq!(restarted.get("/questions").json().get("incomplete"), None);
-    assert_eq!(replay(&restarted, &after(&["old"], 1)), old[2..]);
+    assert_eq!(replay(&restarted, &resume_after_param(&["old"], 1)), old[2..]);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
 fn events_that_expire_during_indexing_are_reported() {
     let nats = Nats::start();
-    let first = nats.relay();
-    fill(&first);
+    let first = nats.start_relay();
+    publish_beyond_buffers(&first);
     first.publish(&events("cut", 0..5));
     let end = stream_state(&nats, "last_seq");
     large_events("later", 0..60, 60_000).chunks(1).for_each(|event| first.publish(event));
     first.publish(&events("cut", 5..6));
-    let link = Link::to(nats.address());
+    let link = NatsProxy::start(nats.address());
     link.delay(200);
-    let starting = relay(&link.url(), &SMALL_BUFFERS);
+    let starting = start_clustered_relay(&link.url(), &SMALL_BUFFERS);
     wait_until("progress is logged", || starting.stderr().contains("indexing the NATS stream"));
     nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "seq": end + 1 }).to_string());
     link.delay(0);

@@ -2,18 +2,21 @@
 
 use serde_json::{Value, json};
 
-use crate::server::{Account, Server, call, expect_error, expect_quiet, new_id, register, register_phone, reply, with};
+use crate::server::{
+    Account, Server, call_frame, expect_error, expect_no_pending_frames, new_device_id, phone_register_frame,
+    register_frame, reply_frame, with_member,
+};
 use crate::support::wait_until;
 
 #[test]
 fn a_call_and_its_reply_are_passed_on_as_written() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
     let written = r#""params":{ "n":1.50, "big":18446744073709551616, "\u00e9":[1e300,"€"] }"#;
-    phone.text(format!(r#"{{"type":"rpc.request","id":"a","method":"m","route":"mine",{written},"more":null}}"#));
-    let request = desktop.message();
+    phone.send_text(format!(r#"{{"type":"rpc.request","id":"a","method":"m","route":"mine",{written},"more":null}}"#));
+    let request = desktop.read_text();
     assert!(request.contains(written), "{request}");
     let parsed: Value = serde_json::from_str(&request).unwrap();
     let route = parsed["route"].as_str().expect("a route of the relay's");
@@ -21,267 +24,271 @@ fn a_call_and_its_reply_are_passed_on_as_written() {
     assert_ne!(route, "mine");
     let written = written.replace("params", "result");
     let route = json!(route);
-    desktop.text(format!(r#"{{"type":"rpc.response","id":"a","route":{route},"final":true,{written}}}"#));
-    let reply = phone.message();
+    desktop.send_text(format!(r#"{{"type":"rpc.response","id":"a","route":{route},"final":true,{written}}}"#));
+    let reply = phone.read_text();
     assert!(reply.contains(&written) && !reply.contains("route"), "{reply}");
-    expect_quiet(&mut phone, &mut desktop);
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[test]
-fn partial_replies_come_until_the_final_one_and_a_missing_final_is_true() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
-    phone.ask(1);
-    let request = desktop.asked();
+fn partial_replies_are_forwarded_until_the_final_one_and_final_defaults_to_true() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
+    phone.send_call(1);
+    let request = desktop.expect_call();
     for part in 0..3 {
-        desktop.text(with(reply(&request, part), "final", false).to_string());
-        let told = phone.json();
+        desktop.send_text(with_member(reply_frame(&request, part), "final", false).to_string());
+        let told = phone.read_json();
         assert_eq!((&told["final"], &told["result"]), (&json!(false), &json!(part)));
     }
-    let mut last = reply(&request, 3);
+    let mut last = reply_frame(&request, 3);
     let members = last.as_object_mut().unwrap();
     members.remove("final");
     members.remove("route");
-    desktop.text(last.to_string());
-    assert_eq!(phone.json()["result"], 3, "the route may be left out");
-    desktop.reply(&request, "late");
-    expect_quiet(&mut phone, &mut desktop);
+    desktop.send_text(last.to_string());
+    assert_eq!(phone.read_json()["result"], 3, "the route may be left out");
+    desktop.send_reply(&request, "late");
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[test]
-fn an_id_is_a_string_or_an_integer_as_it_is_written() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
+fn string_and_integer_call_ids_are_distinct_and_forwarded_unchanged() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
     let ids = [json!(1), json!("1"), json!(i64::MAX), json!(i64::MIN), json!("x".repeat(128)), json!("\u{e9}\n")];
     let requests = ids.each_ref().map(|id| {
-        phone.ask(id.clone());
-        desktop.asked()
+        phone.send_call(id.clone());
+        desktop.expect_call()
     });
     for (id, request) in ids.iter().zip(&requests).rev() {
         assert_eq!(&request["id"], id);
-        desktop.reply(request, "r");
-        phone.replied(id.clone());
+        desktop.send_reply(request, "r");
+        phone.expect_reply(id.clone());
     }
 }
 
 #[test]
-fn another_id_or_a_method_that_is_no_string_is_an_invalid_frame() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
+fn a_call_with_an_invalid_id_or_non_string_method_is_an_invalid_frame() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
     let long = format!("\"{}\"", "x".repeat(129));
     for id in [&*long, "\"\"", "1.0", "1e3", "9223372036854775808", "-9223372036854775809", "null", "true", "[1]"] {
-        phone.text(format!(r#"{{"type":"rpc.request","id":{id},"method":"m"}}"#));
+        phone.send_text(format!(r#"{{"type":"rpc.request","id":{id},"method":"m"}}"#));
         expect_error(&mut phone, "invalidFrame");
     }
     for rest in [r#""id":1,"method":7"#, r#""id":1"#, r#""method":"m""#, r#""id":1,"id":2,"method":"m""#] {
-        phone.text(format!(r#"{{"type":"rpc.request",{rest}}}"#));
+        phone.send_text(format!(r#"{{"type":"rpc.request",{rest}}}"#));
         expect_error(&mut phone, "invalidFrame");
     }
-    phone.ask(1);
-    let request = desktop.asked();
+    phone.send_call(1);
+    let request = desktop.expect_call();
     assert_eq!(request["id"], 1, "nothing was recorded or passed on");
-    desktop.reply(&request, "r");
-    phone.replied(1);
+    desktop.send_reply(&request, "r");
+    phone.expect_reply(1);
 }
 
 #[test]
-fn an_id_that_is_under_way_is_refused_and_may_be_used_again_after_its_reply() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let [mut phone, mut other] = [ann.phone(&desktop.id), ann.phone(&desktop.id)];
-    phone.ask(1);
-    let request = desktop.asked();
+fn a_call_id_is_rejected_while_in_flight_and_reusable_after_its_reply() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let [mut phone, mut other] = [ann.connect_new_phone(&desktop.id), ann.connect_new_phone(&desktop.id)];
+    phone.send_call(1);
+    let request = desktop.expect_call();
     for phone in [&mut phone, &mut other] {
         // The record is the account's and the desktop's, whoever asks.
-        phone.ask(1);
-        let refusal = phone.json();
+        phone.send_call(1);
+        let refusal = phone.read_json();
         assert_eq!((&refusal["id"], &refusal["error"]["code"]), (&json!(1), &json!(-32600)), "{refusal}");
     }
-    desktop.reply(&request, "r");
-    phone.replied(1);
-    other.ask(1);
-    let request = desktop.asked();
-    desktop.reply(&request, "again");
-    assert_eq!(other.replied(1), "again");
+    desktop.send_reply(&request, "r");
+    phone.expect_reply(1);
+    other.send_call(1);
+    let request = desktop.expect_call();
+    desktop.send_reply(&request, "again");
+    assert_eq!(other.expect_reply(1), "again");
 }
 
 #[test]
-fn a_desktop_that_is_absent_unknown_or_another_accounts_is_offline() {
-    let server = Server::plain();
-    let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
-    let mut foreign = bob.desktop();
-    let mut watcher = bob.phone(&foreign.id);
-    let phone = ann.add("mobile");
-    for target in [ann.add("desktop"), new_id(), foreign.id.clone(), phone.clone(), "x".to_owned()] {
-        let mut phone = ann.register("mobile", &register_phone(&phone, &target));
-        phone.ask(1);
-        phone.refused(1, -32010, true);
+fn calls_to_an_absent_unknown_or_other_accounts_desktop_fail_as_offline() {
+    let server = Server::start_default();
+    let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
+    let mut foreign = bob.connect_new_desktop();
+    let mut watcher = bob.connect_new_phone(&foreign.id);
+    let phone = ann.add_device("mobile");
+    for target in [ann.add_device("desktop"), new_device_id(), foreign.id.clone(), phone.clone(), "x".to_owned()] {
+        let mut phone = ann.register("mobile", &phone_register_frame(&phone, &target));
+        phone.send_call(1);
+        phone.expect_call_error(1, -32010, true);
     }
-    let mut aimless = ann.register("mobile", &register(&phone));
-    aimless.ask(1);
-    aimless.refused(1, -32010, true);
-    expect_quiet(&mut watcher, &mut foreign);
+    let mut aimless = ann.register("mobile", &register_frame(&phone));
+    aimless.send_call(1);
+    aimless.expect_call_error(1, -32010, true);
+    expect_no_pending_frames(&mut watcher, &mut foreign);
 }
 
 #[test]
-fn replies_that_are_forged_double_or_from_elsewhere_are_ignored() {
-    let server = Server::plain();
-    let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
-    let [mut desktop, mut sibling, mut stranger] = [ann.desktop(), ann.desktop(), bob.desktop()];
-    desktop.told_status(&sibling.id, "connected");
-    let mut phone = ann.phone(&desktop.id);
-    phone.ask(1);
-    let request = desktop.asked();
+fn forged_duplicate_and_wrong_sender_replies_are_ignored() {
+    let server = Server::start_default();
+    let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
+    let [mut desktop, mut sibling, mut stranger] =
+        [ann.connect_new_desktop(), ann.connect_new_desktop(), bob.connect_new_desktop()];
+    desktop.expect_device_status(&sibling.id, "connected");
+    let mut phone = ann.connect_new_phone(&desktop.id);
+    phone.send_call(1);
+    let request = desktop.expect_call();
     for forger in [&mut sibling, &mut stranger] {
-        forger.reply(&request, "forged");
-        forger.text(r#"{"type":"heartbeat"}"#);
-        assert_eq!(forger.json()["type"], "pong", "it stays connected");
+        forger.send_reply(&request, "forged");
+        forger.send_text(r#"{"type":"heartbeat"}"#);
+        assert_eq!(forger.read_json()["type"], "pong", "it stays connected");
     }
-    desktop.reply(&with(request.clone(), "route", "forged"), "foreign route");
-    desktop.reply(&call("never asked"), "unknown");
-    desktop.reply(&request, "true");
-    desktop.reply(&request, "double");
-    assert_eq!(phone.replied(1), "true");
-    expect_quiet(&mut phone, &mut desktop);
+    desktop.send_reply(&with_member(request.clone(), "route", "forged"), "foreign route");
+    desktop.send_reply(&call_frame("never asked"), "unknown");
+    desktop.send_reply(&request, "true");
+    desktop.send_reply(&request, "double");
+    assert_eq!(phone.expect_reply(1), "true");
+    expect_no_pending_frames(&mut phone, &mut desktop);
     assert_eq!(server.metric("device_replies_ignored_total", ""), 5);
 }
 
 #[test]
-fn a_final_reply_while_the_phone_is_away_is_dropped_and_ends_the_call() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let [mut phone, mut witness] = [ann.phone(&desktop.id), ann.phone(&desktop.id)];
-    phone.watch("s");
-    desktop.told_interest("s", true);
-    phone.ask(1);
-    let request = desktop.asked();
-    let first = register_phone(&phone.id, &desktop.id);
+fn a_final_reply_to_a_disconnected_phone_is_dropped_and_ends_the_call() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let [mut phone, mut witness] = [ann.connect_new_phone(&desktop.id), ann.connect_new_phone(&desktop.id)];
+    phone.watch_session("s");
+    desktop.expect_interest_update("s", true);
+    phone.send_call(1);
+    let request = desktop.expect_call();
+    let first = phone_register_frame(&phone.id, &desktop.id);
     phone.close();
-    desktop.told_interest("s", false);
-    desktop.reply(&request, "to nobody");
-    expect_quiet(&mut witness, &mut desktop);
+    desktop.expect_interest_update("s", false);
+    desktop.send_reply(&request, "to nobody");
+    expect_no_pending_frames(&mut witness, &mut desktop);
     let mut phone = ann.register("mobile", &first);
-    phone.ask(1);
-    let request = desktop.asked();
-    desktop.reply(&request, "anew");
-    assert_eq!(phone.replied(1), "anew");
+    phone.send_call(1);
+    let request = desktop.expect_call();
+    desktop.send_reply(&request, "anew");
+    assert_eq!(phone.expect_reply(1), "anew");
 }
 
 #[test]
-fn a_call_stays_with_its_desktop_whatever_the_phones_target_is_later() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let [mut asked, mut later] = [ann.desktop(), ann.desktop()];
-    asked.told_status(&later.id, "connected");
-    let mut phone = ann.phone(&asked.id);
-    phone.ask(1);
-    let request = asked.asked();
-    let mut phone = ann.register("mobile", &register_phone(&phone.id, &later.id));
-    expect_quiet(&mut phone, &mut later);
-    asked.reply(&request, "r");
-    assert_eq!(phone.replied(1), "r");
+fn an_open_call_is_still_answered_after_the_phone_switches_desktops() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let [mut asked, mut later] = [ann.connect_new_desktop(), ann.connect_new_desktop()];
+    asked.expect_device_status(&later.id, "connected");
+    let mut phone = ann.connect_new_phone(&asked.id);
+    phone.send_call(1);
+    let request = asked.expect_call();
+    let mut phone = ann.register("mobile", &phone_register_frame(&phone.id, &later.id));
+    expect_no_pending_frames(&mut phone, &mut later);
+    asked.send_reply(&request, "r");
+    assert_eq!(phone.expect_reply(1), "r");
 }
 
 #[test]
-fn ten_thousand_calls_that_nobody_answers_leave_the_newest_1024() {
+fn only_the_newest_1024_unanswered_calls_stay_open() {
     const CALLS: u64 = 10_000;
     const KEPT: u64 = 1024;
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_RATE", 1_000_000).env("AEP_DEVICE_BURST", 1_000_000);
     });
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
     let mut requests = Vec::new();
     for first in (0..CALLS).step_by(500) {
-        (first..first + 500).for_each(|id| phone.ask(id));
-        requests.extend((0..500).map(|_| desktop.asked()));
+        (first..first + 500).for_each(|id| phone.send_call(id));
+        requests.extend((0..500).map(|_| desktop.expect_call()));
     }
     for request in &requests[..(CALLS - KEPT) as usize] {
-        desktop.reply(request, "late");
+        desktop.send_reply(request, "late");
     }
     for request in &requests[(CALLS - KEPT) as usize..] {
-        desktop.reply(request, "in time");
-        assert_eq!(phone.replied(request["id"].clone()), "in time");
+        desktop.send_reply(request, "in time");
+        assert_eq!(phone.expect_reply(request["id"].clone()), "in time");
     }
 }
 
 #[test]
-fn a_call_is_forgotten_after_its_time_without_a_word() {
+fn an_unanswered_call_expires_silently_after_its_timeout() {
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_RECORD_TIME", 0.1).env("AEP_DEVICE_RATE", 1_000_000);
     });
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
-    phone.ask(1);
-    desktop.asked();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
+    phone.send_call(1);
+    desktop.expect_call();
     wait_until("the id is free again", || {
-        phone.ask(1);
-        phone.ask("barrier");
+        phone.send_call(1);
+        phone.send_call("barrier");
         // The desktop gets the second call, and the first one too if its id is free.
-        let next = desktop.asked();
+        let next = desktop.expect_call();
         let free = next["id"] == 1;
-        let barrier = if free { desktop.asked() } else { next };
-        desktop.reply(&barrier, "r");
+        let barrier = if free { desktop.expect_call() } else { next };
+        desktop.send_reply(&barrier, "r");
         if !free {
-            assert_eq!(phone.json()["error"]["code"], -32600);
+            assert_eq!(phone.read_json()["error"]["code"], -32600);
         }
-        phone.replied("barrier");
+        phone.expect_reply("barrier");
         free
     });
 }
 
 #[test]
-fn a_key_needs_all_scopes_to_call() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let id = ann.add("mobile");
-    let phone = |bearer: &Account<'_>| bearer.register("mobile", &register_phone(&id, &desktop.id));
+fn an_api_key_needs_all_scopes_to_call() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let id = ann.add_device("mobile");
+    let phone = |bearer: &Account<'_>| bearer.register("mobile", &phone_register_frame(&id, &desktop.id));
     for scopes in ["read", "read,write", "rpc,read"] {
-        let mut phone = phone(&ann.key(scopes));
-        phone.ask("mine");
+        let mut phone = phone(&ann.with_new_api_key(scopes));
+        phone.send_call("mine");
         assert_eq!(expect_error(&mut phone, "forbidden")["id"], "mine");
     }
-    let mut phone = phone(&ann.key("rpc,read,write"));
-    expect_quiet(&mut phone, &mut desktop);
+    let mut phone = phone(&ann.with_new_api_key("rpc,read,write"));
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[test]
-fn only_phones_ask_and_only_desktops_reply() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
-    desktop.ask(1);
+fn only_phones_may_call_and_only_desktops_may_reply() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
+    desktop.send_call(1);
     expect_error(&mut desktop, "forbidden");
-    phone.reply(&call(1), "r");
+    phone.send_reply(&call_frame(1), "r");
     expect_error(&mut phone, "forbidden");
-    expect_quiet(&mut phone, &mut desktop);
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[test]
 fn optional_members_may_be_null() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let first = json!({"type": "register", "deviceId": ann.add("desktop"), "relayProtocolVersion": "1.0",
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let first = json!({"type": "register", "deviceId": ann.add_device("desktop"), "relayProtocolVersion": "1.0",
                        "clientType": null, "targetDesktopDeviceId": null, "resumeToken": null});
     let mut desktop = ann.register("desktop", &first);
-    let mut phone = ann.phone(&desktop.id);
+    let mut phone = ann.connect_new_phone(&desktop.id);
     // The id is free again, so a null `final` has ended the first call.
     for _ in 0..2 {
-        phone.text(r#"{"type":"rpc.request","id":1,"method":"m","params":null,"traceparent":null,"route":null}"#);
-        desktop.asked();
-        desktop.text(r#"{"type":"rpc.response","id":1,"final":null,"route":null,"error":null,"result":7}"#);
-        assert_eq!(phone.json(), json!({"type": "rpc.response", "id": 1, "final": null, "error": null, "result": 7}));
+        phone.send_text(r#"{"type":"rpc.request","id":1,"method":"m","params":null,"traceparent":null,"route":null}"#);
+        desktop.expect_call();
+        desktop.send_text(r#"{"type":"rpc.response","id":1,"final":null,"route":null,"error":null,"result":7}"#);
+        assert_eq!(
+            phone.read_json(),
+            json!({"type": "rpc.response", "id": 1, "final": null, "error": null, "result": 7})
+        );
     }
 }

@@ -8,14 +8,14 @@ use uuid::Uuid;
 use crate::support::{Options, program};
 
 /// A directory that a test's commands make, gone in the end.
-struct Accounts(PathBuf);
+struct AccountsCli(PathBuf);
 
-impl Accounts {
+impl AccountsCli {
     fn new() -> Self {
-        Self(crate::support::scratch("accounts"))
+        Self(crate::support::scratch_path("accounts"))
     }
 
-    fn run_into(&self, stdout: impl Into<Stdio>, arguments: &[&str]) -> Output {
+    fn run_with_stdout(&self, stdout: impl Into<Stdio>, arguments: &[&str]) -> Output {
         let mut options = Options::default();
         options.env("AEP_DATA_DIR", self.0.display());
         options.command().args(arguments).stdout(stdout).output().unwrap()
@@ -23,21 +23,21 @@ impl Accounts {
 
     /// What a command prints.
     #[track_caller]
-    fn told(&self, arguments: &[&str]) -> String {
-        let output = self.run_into(Stdio::piped(), arguments);
+    fn run_expecting_success(&self, arguments: &[&str]) -> String {
+        let output = self.run_with_stdout(Stdio::piped(), arguments);
         assert!(output.status.success() && output.stderr.is_empty(), "{arguments:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
 
     /// The one line with which a command fails.
     #[track_caller]
-    fn refused(&self, arguments: &[&str]) -> String {
-        let output = self.run_into(Stdio::piped(), arguments);
+    fn run_expecting_failure(&self, arguments: &[&str]) -> String {
+        let output = self.run_with_stdout(Stdio::piped(), arguments);
         program::error_line(arguments, output)
     }
 }
 
-impl Drop for Accounts {
+impl Drop for AccountsCli {
     fn drop(&mut self) {
         let _gone = std::fs::remove_dir_all(&self.0);
     }
@@ -45,12 +45,12 @@ impl Drop for Accounts {
 
 #[test]
 fn a_secret_is_printed_once_alone_on_the_last_line_below_its_id() {
-    let accounts = Accounts::new();
-    assert_eq!(accounts.told(&["account", "add", "ada"]), "");
+    let accounts = AccountsCli::new();
+    assert_eq!(accounts.run_expecting_success(&["account", "add", "ada"]), "");
     for (noun, issue) in
         [("token", &["token", "issue", "ada"][..]), ("key", &["key", "issue", "ada", "--scopes", "rpc,read,write"])]
     {
-        let printed = accounts.told(issue);
+        let printed = accounts.run_expecting_success(issue);
         let [id, secret] = printed.lines().collect::<Vec<_>>()[..] else { panic!("two lines: {printed:?}") };
         assert!(Uuid::try_parse(id).is_ok() && secret.len() == 43 && printed.ends_with('\n'), "{printed:?}");
         for file in std::fs::read_dir(&accounts.0).unwrap() {
@@ -59,43 +59,52 @@ fn a_secret_is_printed_once_alone_on_the_last_line_below_its_id() {
         }
         let other = if noun == "key" { "token" } else { "key" };
         let no_such = |noun| format!("no such {noun}; use an id from `aep-relay {noun} list NAME`");
-        assert_eq!([noun, other].map(|noun| accounts.told(&[noun, "list", "ada"]).contains(id)), [true, false]);
-        assert_eq!(accounts.refused(&[other, "revoke", id]), no_such(other));
-        assert_eq!(accounts.told(&[noun, "revoke", id]), "");
-        assert_eq!(accounts.refused(&[noun, "revoke", id]), no_such(noun));
-        assert_eq!(accounts.refused(&[noun, "revoke", secret]), no_such(noun));
+        assert_eq!(
+            [noun, other].map(|noun| accounts.run_expecting_success(&[noun, "list", "ada"]).contains(id)),
+            [true, false]
+        );
+        assert_eq!(accounts.run_expecting_failure(&[other, "revoke", id]), no_such(other));
+        assert_eq!(accounts.run_expecting_success(&[noun, "revoke", id]), "");
+        assert_eq!(accounts.run_expecting_failure(&[noun, "revoke", id]), no_such(noun));
+        assert_eq!(accounts.run_expecting_failure(&[noun, "revoke", secret]), no_such(noun));
     }
 }
 
 #[test]
-fn what_cannot_be_done_is_refused_in_one_line() {
-    let accounts = Accounts::new();
+fn a_failing_command_prints_a_one_line_error() {
+    let accounts = AccountsCli::new();
     let name = "an account name must have 1 to 256 bytes and no control characters";
     for wrong in ["", "a\nb", &"x".repeat(257)] {
-        assert_eq!(accounts.refused(&["account", "add", wrong]), name);
+        assert_eq!(accounts.run_expecting_failure(&["account", "add", wrong]), name);
     }
     assert!(!accounts.0.exists(), "nothing was made");
     let longest = "x".repeat(256);
-    accounts.told(&["account", "add", &longest]);
-    assert_eq!(accounts.refused(&["account", "add", &longest]), "an account with this name already exists");
+    accounts.run_expecting_success(&["account", "add", &longest]);
+    assert_eq!(
+        accounts.run_expecting_failure(&["account", "add", &longest]),
+        "an account with this name already exists"
+    );
     for command in [&["token", "issue", "y"][..], &["key", "issue", "y", "--scopes=read"], &["device", "list", "y"]] {
-        assert_eq!(accounts.refused(command), "no such account; see `aep-relay account list`");
+        assert_eq!(accounts.run_expecting_failure(command), "no such account; see `aep-relay account list`");
     }
-    assert_eq!(accounts.told(&["device", "list", &longest]), "ID  TYPE  STATUS  LAST SEEN  RELAY  NAME\n");
+    assert_eq!(
+        accounts.run_expecting_success(&["device", "list", &longest]),
+        "ID  TYPE  STATUS  LAST SEEN  RELAY  NAME\n"
+    );
 }
 
 #[test]
-fn a_secret_that_nobody_gets_is_said_to_be_lost() {
-    let accounts = Accounts::new();
-    accounts.told(&["account", "add", "ada"]);
+fn failing_to_print_an_issued_secret_is_reported_as_an_error() {
+    let accounts = AccountsCli::new();
+    accounts.run_expecting_success(&["account", "add", "ada"]);
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let output = accounts.run_into(full, &["token", "issue", "ada"]);
+    let output = accounts.run_with_stdout(full, &["token", "issue", "ada"]);
     let line = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.code() == Some(1) && line.contains("was issued, but printing its secret failed"), "{line}");
 }
 
 #[test]
-fn a_database_that_cannot_be_reached_is_named_without_its_password() {
+fn the_error_for_an_unreachable_database_omits_its_password() {
     let mut options = Options::default();
     options.env("AEP_DATABASE_URL", "postgres://ada:hunter2@127.0.0.1:1/relay");
     let output = options.command().args(["account", "add", "ada"]).output().unwrap();
@@ -106,24 +115,31 @@ fn a_database_that_cannot_be_reached_is_named_without_its_password() {
 
 #[test]
 fn accounts_are_listed_signed_out_and_deleted() {
-    let accounts = Accounts::new();
+    let accounts = AccountsCli::new();
     for name in ["ada", "bob"] {
-        accounts.told(&["account", "add", name]);
-        accounts.told(&["token", "issue", name]);
-        accounts.told(&["key", "issue", name, "--scopes=read", "--expires-in=30d"]);
+        accounts.run_expecting_success(&["account", "add", name]);
+        accounts.run_expecting_success(&["token", "issue", name]);
+        accounts.run_expecting_success(&["key", "issue", name, "--scopes=read", "--expires-in=30d"]);
     }
-    assert!(accounts.refused(&["token", "issue", "ada", "--expires-in=0"]).starts_with("--expires-in must be"));
-    assert_eq!(accounts.told(&["account", "revoke-all", "ada"]), "revoked 2\n");
-    assert_eq!(accounts.told(&["key", "list", "ada"]), "ID  SCOPES  ISSUED  EXPIRES\n");
-    accounts.told(&["account", "delete", "ada"]);
-    let listed = accounts.told(&["account", "list"]);
+    assert!(
+        accounts
+            .run_expecting_failure(&["token", "issue", "ada", "--expires-in=0"])
+            .starts_with("--expires-in must be")
+    );
+    assert_eq!(accounts.run_expecting_success(&["account", "revoke-all", "ada"]), "revoked 2\n");
+    assert_eq!(accounts.run_expecting_success(&["key", "list", "ada"]), "ID  SCOPES  ISSUED  EXPIRES\n");
+    accounts.run_expecting_success(&["account", "delete", "ada"]);
+    let listed = accounts.run_expecting_success(&["account", "list"]);
     assert!(listed.lines().count() == 2 && listed.ends_with("  bob\n"), "{listed}");
-    assert!(accounts.told(&["key", "list", "bob"]).ends_with("Z\n"), "the key remains, with its expiry");
+    assert!(
+        accounts.run_expecting_success(&["key", "list", "bob"]).ends_with("Z\n"),
+        "the key remains, with its expiry"
+    );
 }
 
 #[test]
 fn the_default_directory_is_never_created_silently() {
-    let here = Accounts::new();
+    let here = AccountsCli::new();
     std::fs::create_dir(&here.0).unwrap();
     for (arguments, creates) in [(["token", "issue", "ada"], false), (["account", "add", "ada"], true)] {
         let output = Options::default().command().args(arguments).current_dir(&here.0).output().unwrap();
@@ -135,7 +151,7 @@ fn the_default_directory_is_never_created_silently() {
 
 #[test]
 fn startup_and_check_config_refuse_a_bad_policy_or_database_url() {
-    let here = Accounts::new();
+    let here = AccountsCli::new();
     std::fs::create_dir(&here.0).unwrap();
     std::fs::write(here.0.join("policy.json"), r#"{"minimumVersion":1}"#).unwrap();
     for (variable, value, reason) in [

@@ -2,14 +2,16 @@
 
 use serde_json::Value;
 
-use crate::server::{Server, expect_quiet, register, register_phone, scratch, upgrade};
+use crate::server::{
+    Server, expect_no_pending_frames, phone_register_frame, register_frame, scratch_path, upgrade_request,
+};
 use crate::support::postgres::{Postgres, url};
 use crate::support::{Http, Options, wait_until};
 
 /// Starts a relay whose lease outlasts the test.
 #[track_caller]
-fn relay(url: &str, configure: impl FnOnce(&mut Options)) -> Server {
-    Server::on(scratch("failover"), url, |options| {
+fn start_failover_relay(url: &str, configure: impl FnOnce(&mut Options)) -> Server {
+    Server::start_in_directory(scratch_path("failover"), url, |options| {
         configure(options.env("AEP_DEVICE_FAILOVER", "on").env("AEP_LEASE_TIME", 120));
     })
 }
@@ -21,10 +23,10 @@ fn await_active(server: &Server) {
 
 #[track_caller]
 fn expect_standby(server: &Server, secret: &str) {
-    let listed = server.bearer(secret).ask("GET", "/api/devices", &Value::Null);
-    let upgraded = Http::exchange(server, upgrade(secret, &[("X-Client-Type", "desktop")])).1;
+    let listed = server.account_with_secret(secret).request("GET", "/api/devices", &Value::Null);
+    let upgraded = Http::exchange(server, upgrade_request(secret, &[("X-Client-Type", "desktop")])).1;
     for response in [listed, upgraded, server.get("/healthz/active")] {
-        assert!(response.status == 503 && response.field("retry-after").is_some(), "{response:?}");
+        assert!(response.status == 503 && response.header("retry-after").is_some(), "{response:?}");
     }
     assert_eq!(server.get("/healthz").status, 200);
 }
@@ -32,10 +34,10 @@ fn expect_standby(server: &Server, secret: &str) {
 /// Connects an existing desktop and phone to `server`, and makes a call between them.
 #[track_caller]
 fn expect_routing(server: &Server, secret: &str, desktop: &str, phone: &str) {
-    let account = server.bearer(secret);
-    let mut desktop = account.register("desktop", &register(desktop));
-    let mut phone = account.register("mobile", &register_phone(phone, &desktop.id));
-    expect_quiet(&mut phone, &mut desktop);
+    let account = server.account_with_secret(secret);
+    let mut desktop = account.register("desktop", &register_frame(desktop));
+    let mut phone = account.register("mobile", &phone_register_frame(phone, &desktop.id));
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[test]
@@ -43,14 +45,14 @@ fn expect_routing(server: &Server, secret: &str, desktop: &str, phone: &str) {
 fn devices_move_to_the_standby_after_sigterm() {
     let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain");
-    let mut first = relay(&url, |_| {});
+    let mut first = start_failover_relay(&url, |_| {});
     await_active(&first);
-    let second = relay(&url, |_| {});
-    let ann = first.account("ann");
-    let (secret, mut desktop) = (ann.secret.clone(), ann.desktop());
-    let mut phone = ann.phone(&desktop.id);
+    let second = start_failover_relay(&url, |_| {});
+    let ann = first.create_account("ann");
+    let (secret, mut desktop) = (ann.secret.clone(), ann.connect_new_desktop());
+    let mut phone = ann.connect_new_phone(&desktop.id);
     expect_standby(&second, &secret);
-    expect_quiet(&mut phone, &mut desktop);
+    expect_no_pending_frames(&mut phone, &mut desktop);
 
     first.signal("TERM");
     desktop.expect_close(1012);
@@ -69,12 +71,15 @@ fn a_paused_relay_closes_its_devices_and_routes_again_when_it_regains_the_lease(
     let with_sessions = |options: &mut Options| {
         options.env("AEP_SESSIONS", "on").env("AEP_SESSION_DATABASE_URL", url.replace("/plain", "/secure"));
     };
-    let first = relay(&url, |options| with_sessions(options.env("AEP_LEASE_TIME", 4)));
+    let first = start_failover_relay(&url, |options| with_sessions(options.env("AEP_LEASE_TIME", 4)));
     await_active(&first);
-    let mut second = relay(&url, with_sessions);
-    assert_eq!(postgres.admin("secure", "SELECT count(*) FROM delivery_store WHERE expires_at > now()"), "1");
-    let ann = first.account("ann");
-    let (mut desktop, phone) = (ann.desktop(), ann.add("mobile"));
+    let mut second = start_failover_relay(&url, with_sessions);
+    assert_eq!(
+        postgres.run_as_superuser("secure", "SELECT count(*) FROM delivery_store WHERE expires_at > now()"),
+        "1"
+    );
+    let ann = first.create_account("ann");
+    let (mut desktop, phone) = (ann.connect_new_desktop(), ann.add_device("mobile"));
 
     first.signal("STOP");
     await_active(&second);
@@ -83,7 +88,7 @@ fn a_paused_relay_closes_its_devices_and_routes_again_when_it_regains_the_lease(
     desktop.expect_close(1012);
     expect_standby(&first, &ann.secret);
 
-    assert!(second.term().success());
+    assert!(second.terminate().success());
     await_active(&first);
     expect_routing(&first, &ann.secret, &desktop.id, &phone);
 }
@@ -93,9 +98,9 @@ fn a_paused_relay_closes_its_devices_and_routes_again_when_it_regains_the_lease(
 fn a_second_store_in_the_same_database_cannot_route_devices() {
     let postgres = Postgres::start();
     let url = url(&[postgres.port], "plain");
-    let first = relay(&url, |_| {});
+    let first = start_failover_relay(&url, |_| {});
     await_active(&first);
-    let other = relay(&url, |options| _ = options.env("AEP_STORE_NAME", "other"));
+    let other = start_failover_relay(&url, |options| _ = options.env("AEP_STORE_NAME", "other"));
     wait_until("the conflict is logged", || other.stderr().contains("already routes the devices"));
-    expect_standby(&other, &first.account("ann").secret);
+    expect_standby(&other, &first.create_account("ann").secret);
 }

@@ -4,15 +4,15 @@ use std::thread;
 
 use serde_json::json;
 
-use crate::server::{Server, event, expect_error, expect_quiet};
+use crate::server::{Server, event_frame, expect_error, expect_no_pending_frames};
 use crate::support::{frame_bytes, opcode};
 
 #[test]
-fn what_is_not_one_object_is_an_invalid_frame_and_the_socket_lives() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
+fn a_frame_that_is_not_one_json_object_is_rejected_without_closing_the_socket() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
     let deep = |levels: usize| {
         let inner = levels - 1;
         format!(r#"{{"type":"unknown","x":{}0{}}}"#, "[".repeat(inner), "]".repeat(inner))
@@ -20,39 +20,39 @@ fn what_is_not_one_object_is_an_invalid_frame_and_the_socket_lives() {
     let repeated = r#"{"type":"heartbeat","\u0074ype":"heartbeat"}"#;
     for frame in ["", "x", "7", "[]", "{", "{}{}", r#"{"a":1,"a":2}"#, repeated, &deep(129), &deep(100_000)] {
         for route in [&mut phone, &mut desktop] {
-            route.text(frame);
+            route.send_text(frame);
             expect_error(route, "invalidFrame");
         }
     }
-    phone.text(deep(128));
-    expect_quiet(&mut phone, &mut desktop);
+    phone.send_text(deep(128));
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[test]
-fn an_unknown_type_and_a_missing_one_are_ignored() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
+fn frames_with_an_unknown_or_missing_type_are_ignored() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
     for frame in ["{}", r#"{"type":"unknown"}"#, r#"{"type":7}"#, r#"{"type":null}"#, r#"{"TYPE":"heartbeat"}"#] {
-        phone.text(frame);
-        desktop.text(frame);
+        phone.send_text(frame);
+        desktop.send_text(frame);
     }
-    expect_quiet(&mut phone, &mut desktop);
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[test]
 fn a_binary_message_is_closed_with_1003() {
-    let server = Server::plain();
-    let mut desktop = server.account("ann").desktop();
-    desktop.frame(true, opcode::BINARY, b"{}");
+    let server = Server::start_default();
+    let mut desktop = server.create_account("ann").connect_new_desktop();
+    desktop.send_frame(true, opcode::BINARY, b"{}");
     desktop.expect_close(1003);
 }
 
 #[test]
 fn a_message_has_at_most_1024_fragments() {
-    let server = Server::plain();
-    let mut desktop = server.account("ann").desktop();
+    let server = Server::start_default();
+    let mut desktop = server.create_account("ann").connect_new_desktop();
     let heartbeat = br#"{"type":"heartbeat"}"#;
     let fragments = |count: usize| {
         let mut bytes = frame_bytes(false, opcode::TEXT, heartbeat);
@@ -61,22 +61,22 @@ fn a_message_has_at_most_1024_fragments() {
         bytes
     };
     desktop.send(fragments(1024));
-    assert_eq!(desktop.json(), json!({"type": "pong"}), "one text frame, however it came");
+    assert_eq!(desktop.read_json(), json!({"type": "pong"}), "one text frame, however it came");
     desktop.send_if_open(fragments(1025));
     desktop.expect_close(1009);
 }
 
 #[test]
-fn a_message_over_the_frame_bytes_is_closed_with_1009() {
+fn an_oversized_message_closes_the_socket_with_1009() {
     const MOST: usize = 64 << 10;
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_FRAME_BYTES", MOST);
     });
-    let mut desktop = server.account("ann").desktop();
+    let mut desktop = server.create_account("ann").connect_new_desktop();
     let heartbeat = r#"{"type":"heartbeat"}"#;
     let padded = |length: usize| format!("{heartbeat}{}", " ".repeat(length - heartbeat.len()));
-    desktop.text(padded(MOST));
-    assert_eq!(desktop.json(), json!({"type": "pong"}));
+    desktop.send_text(padded(MOST));
+    assert_eq!(desktop.read_json(), json!({"type": "pong"}));
     desktop.send_if_open(frame_bytes(true, opcode::TEXT, padded(MOST + 1).as_bytes()));
     desktop.expect_close(1009);
 }
@@ -86,7 +86,7 @@ fn a_message_that_never_ends_is_closed_with_1008() {
     let server = Server::start(|options| {
         options.env("AEP_BODY_TIME", 0.1);
     });
-    let mut desktop = server.account("ann").desktop();
+    let mut desktop = server.create_account("ann").connect_new_desktop();
     let whole = frame_bytes(true, opcode::TEXT, &[b' '; 100]);
     desktop.send(&whole[..20]);
     desktop.expect_close(1008);
@@ -95,42 +95,42 @@ fn a_message_that_never_ends_is_closed_with_1008() {
 /// How fast the others are served meanwhile is measured in `perf/`.
 #[test]
 #[ignore = "slow"]
-fn large_frames_a_phone_that_does_not_read_and_a_thousand_half_sent_frames_hold_up_nobody() {
+fn large_frames_stalled_phones_and_partial_frames_do_not_delay_other_devices() {
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_BURST", 1_000_000);
     });
-    let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
-    let mut noisy = ann.desktop();
-    let mut deaf = ann.phone(&noisy.id);
-    deaf.watch("s");
-    let authorization = noisy.told_interest("s", true)["authorizationGeneration"].clone();
+    let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
+    let mut noisy = ann.connect_new_desktop();
+    let mut deaf = ann.connect_new_phone(&noisy.id);
+    deaf.watch_session("s");
+    let authorization = noisy.expect_interest_update("s", true)["authorizationGeneration"].clone();
     let half = frame_bytes(true, opcode::TEXT, &[b' '; 100]);
     let half_sent: Vec<_> = (0..1000)
         .map(|_| {
-            let mut ws = bob.socket(&[("X-Client-Type", "desktop")]);
+            let mut ws = bob.open_websocket(&[("X-Client-Type", "desktop")]);
             ws.send(&half[..20]);
             ws
         })
         .collect();
-    let mut desktop = bob.desktop();
-    let mut phone = bob.phone(&desktop.id);
+    let mut desktop = bob.connect_new_desktop();
+    let mut phone = bob.connect_new_phone(&desktop.id);
     thread::scope(|scope| {
         let large = scope.spawn(|| {
             for revision in 1..=2 {
                 let payload = json!({"appSessionId": "s", "threadId": null, "authorizationGeneration": authorization,
                                      "settlementEpoch": 0, "revision": revision, "snapshot": "x".repeat((32 << 20) - (16 << 10))});
-                noisy.text(event("chat:timeline-updated", payload).to_string());
+                noisy.send_text(event_frame("chat:timeline-updated", payload).to_string());
             }
-            noisy.text(r#"{"type":"heartbeat"}"#);
-            assert_eq!(noisy.json()["type"], "pong");
+            noisy.send_text(r#"{"type":"heartbeat"}"#);
+            assert_eq!(noisy.read_json()["type"], "pong");
         });
         let mut rounds = 0;
         while !large.is_finished() || rounds < 100 {
-            expect_quiet(&mut phone, &mut desktop);
+            expect_no_pending_frames(&mut phone, &mut desktop);
             rounds += 1;
         }
     });
     assert_eq!(half_sent.len(), 1000);
-    let newest = std::iter::repeat_with(|| deaf.json()).find(|update| update["payload"]["revision"] == 2);
+    let newest = std::iter::repeat_with(|| deaf.read_json()).find(|update| update["payload"]["revision"] == 2);
     assert!(newest.is_some());
 }

@@ -18,7 +18,7 @@ use crate::support::DEADLINE;
 pub const NO_RESPONSE: u16 = 0;
 
 #[derive(Default)]
-pub struct Behaviour {
+pub struct PushServerBehaviour {
     /// The statuses of the first responses.
     pub statuses: VecDeque<u16>,
     /// The errors that tokens containing `flaky` get in the first requests. `{token}` stands for the token.
@@ -42,10 +42,13 @@ impl<T: Read + Write> Duplex for T {}
 impl PushServer {
     /// Responds with these statuses, and then with 200.
     pub fn start(statuses: &[u16]) -> Self {
-        Self::with(Behaviour { statuses: statuses.iter().copied().collect(), ..Behaviour::default() })
+        Self::with_behaviour(PushServerBehaviour {
+            statuses: statuses.iter().copied().collect(),
+            ..PushServerBehaviour::default()
+        })
     }
 
-    pub fn with(mut behaviour: Behaviour) -> Self {
+    pub fn with_behaviour(mut behaviour: PushServerBehaviour) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let scheme = if behaviour.tls.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", listener.local_addr().unwrap());
@@ -61,10 +64,10 @@ impl PushServer {
                         Some(tls) => Box::new(StreamOwned::new(ServerConnection::new(tls).unwrap(), socket)),
                         None => Box::new(socket),
                     };
-                    let Some(request) = read(&mut stream) else { return };
+                    let Some(request) = read_request(&mut stream) else { return };
                     let all = request["notifications"].as_array().unwrap();
                     assert!((1..=100).contains(&all.len()), "Gorush would respond with 400");
-                    let (status, body) = respond(&mut behaviour.lock().unwrap(), all);
+                    let (status, body) = build_response(&mut behaviour.lock().unwrap(), all);
                     all.iter().for_each(|notification| drop(sender.send(notification.clone())));
                     gate.lock().unwrap().as_ref().map(Receiver::recv);
                     if status != NO_RESPONSE {
@@ -80,18 +83,18 @@ impl PushServer {
 
     /// Returns the next notification.
     #[track_caller]
-    pub fn next(&self) -> Value {
+    pub fn next_notification(&self) -> Value {
         self.notifications.recv_timeout(DEADLINE).expect("a push")
     }
 
     /// Returns the next notification that is not silent.
     #[track_caller]
     pub fn next_alert(&self) -> Value {
-        std::iter::repeat_with(|| self.next()).find(|push| push.get("title").is_some()).unwrap()
+        std::iter::repeat_with(|| self.next_notification()).find(|push| push.get("title").is_some()).unwrap()
     }
 }
 
-fn read(stream: impl Read) -> Option<Value> {
+fn read_request(stream: impl Read) -> Option<Value> {
     let mut reader = BufReader::new(stream);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -105,7 +108,7 @@ fn read(stream: impl Read) -> Option<Value> {
 }
 
 /// Returns the status and the body.
-fn respond(behaviour: &mut Behaviour, notifications: &[Value]) -> (u16, String) {
+fn build_response(behaviour: &mut PushServerBehaviour, notifications: &[Value]) -> (u16, String) {
     let outage = behaviour.outages.pop_front();
     let (mut counts, mut logs) = (0, Vec::new());
     for push in notifications.iter().filter(|push| push["platform"] == 1 || !behaviour.android_disabled) {

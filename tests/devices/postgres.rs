@@ -6,14 +6,14 @@ use std::net::TcpListener;
 use crate::access::{self, add_phone};
 use crate::gorush::PushServer;
 use crate::jwt::{self, JwtRelay};
-use crate::server::{Server, new_id, scratch};
+use crate::server::{Server, new_device_id, scratch_path};
 use crate::support::postgres::{Postgres, psql, url};
 use crate::support::{Options, require, wait_until};
 use crate::{account_api, storage};
 
 /// Runs `account list` with one setting, and expects this error, or success if it is empty.
 #[track_caller]
-fn expect_with(variable: &str, value: &str, error: &str) {
+fn expect_outcome_with_setting(variable: &str, value: &str, error: &str) {
     let output = Options::default().env(variable, value).command().args(["account", "list"]).output().unwrap();
     let line = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success() == error.is_empty() && line.contains(error), "{value}: {line}");
@@ -21,8 +21,8 @@ fn expect_with(variable: &str, value: &str, error: &str) {
 }
 
 #[track_caller]
-fn expect(url: &str, error: &str) {
-    expect_with("AEP_DATABASE_URL", url, error);
+fn expect_outcome_with_url(url: &str, error: &str) {
+    expect_outcome_with_setting("AEP_DATABASE_URL", url, error);
 }
 
 #[test]
@@ -49,26 +49,29 @@ fn every_sslmode_connects_or_fails_as_documented() {
         ("secure?sslmode=require&sslrootcert=system", "requires sslmode=verify-full"),
         ("secure?sslmode=on", "sslmode must be"),
     ] {
-        expect(&url(rest), error);
+        expect_outcome_with_url(&url(rest), error);
     }
     let misnamed = |mode| {
         url(&format!("secure?sslmode={mode}&ROOT=ca.crt&hostaddr=127.0.0.1")).replace("@127.0.0.1", "@localhost")
     };
-    expect(&misnamed("verify-ca"), "");
-    expect(&misnamed("verify-full"), "not valid for name");
-    expect(&format!("postgres://app@/plain?host={}&port={}", postgres.files.path(""), postgres.port), "");
+    expect_outcome_with_url(&misnamed("verify-ca"), "");
+    expect_outcome_with_url(&misnamed("verify-full"), "not valid for name");
+    expect_outcome_with_url(
+        &format!("postgres://app@/plain?host={}&port={}", postgres.files.path(""), postgres.port),
+        "",
+    );
 
     let (file, saved) = (postgres.files.path("url"), format!("\u{feff}{}\r\n\r\n", url("secure")));
     for bytes in [saved.clone().into_bytes(), saved.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
         fs::write(&file, bytes).unwrap();
-        expect_with("AEP_DATABASE_URL_FILE", &file, "");
+        expect_outcome_with_setting("AEP_DATABASE_URL_FILE", &file, "");
     }
 
-    postgres.admin("postgres", "ALTER SYSTEM SET ssl_cert_file = '../other.crt'");
-    postgres.admin("postgres", "ALTER SYSTEM SET ssl_key_file = '../other.key'");
-    postgres.control("restart -D primary");
-    expect(&url("secure?sslmode=verify-full&ROOT=other.crt"), "");
-    expect(&url("secure?sslmode=verify-full&ROOT=ca.crt"), "invalid peer certificate");
+    postgres.run_as_superuser("postgres", "ALTER SYSTEM SET ssl_cert_file = '../other.crt'");
+    postgres.run_as_superuser("postgres", "ALTER SYSTEM SET ssl_key_file = '../other.key'");
+    postgres.run_pg_ctl("restart -D primary");
+    expect_outcome_with_url(&url("secure?sslmode=verify-full&ROOT=other.crt"), "");
+    expect_outcome_with_url(&url("secure?sslmode=verify-full&ROOT=ca.crt"), "invalid peer certificate");
 }
 
 #[test]
@@ -79,10 +82,13 @@ fn rotated_password_in_the_url_file_is_used_on_reconnect_and_does_not_block_a_re
     fs::write(&file, &first).unwrap();
     let server = Server::start(|options| _ = options.env("AEP_DATABASE_URL_FILE", &file));
     // Only the database can tell that a token is unknown.
-    let reaches_database = || add_phone(&server.bearer("unknown"), &new_id()) == 401;
+    let reaches_database = || add_phone(&server.account_with_secret("unknown"), &new_device_id()) == 401;
     wait_until("the relay connects", reaches_database);
-    postgres.admin("postgres", "ALTER ROLE app PASSWORD 'rotated'");
-    postgres.admin("postgres", "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = 'plain'");
+    postgres.run_as_superuser("postgres", "ALTER ROLE app PASSWORD 'rotated'");
+    postgres.run_as_superuser(
+        "postgres",
+        "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = 'plain'",
+    );
     assert!(!reaches_database());
     fs::write(&file, first.replace("p%40ss%2Fword", "rotated")).unwrap();
     wait_until("the relay connects again", reaches_database);
@@ -94,24 +100,25 @@ fn rotated_password_in_the_url_file_is_used_on_reconnect_and_does_not_block_a_re
 #[ignore = "needs PostgreSQL"]
 fn the_relay_skips_silent_and_read_only_hosts_and_follows_a_failover() {
     let postgres = Postgres::start();
-    let standby = postgres.standby();
+    let standby = postgres.start_standby();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    expect(&url(&[silent.local_addr().unwrap().port(), standby, postgres.port], "secure"), "");
-    expect(&url(&[standby], "secure"), "does not allow writes");
+    expect_outcome_with_url(&url(&[silent.local_addr().unwrap().port(), standby, postgres.port], "secure"), "");
+    expect_outcome_with_url(&url(&[standby], "secure"), "does not allow writes");
 
-    let server = Server::on(scratch("failover"), &url(&[standby, postgres.port], "secure"), |_| {});
-    let ann = server.account("ann");
+    let server =
+        Server::start_in_directory(scratch_path("failover"), &url(&[standby, postgres.port], "secure"), |_| {});
+    let ann = server.create_account("ann");
     let on_standby = |sql: &str| psql(&url(&[standby], "secure"), sql);
-    let written = postgres.admin("secure", "SELECT pg_current_wal_lsn()");
+    let written = postgres.run_as_superuser("secure", "SELECT pg_current_wal_lsn()");
     wait_until("the standby catches up", || {
         on_standby(&format!("SELECT pg_last_wal_replay_lsn() >= '{written}'")) == "t"
     });
     // The old primary turns read-only and keeps its connections.
-    postgres.control("promote -D standby");
-    postgres.admin("postgres", "ALTER SYSTEM SET default_transaction_read_only = on");
-    postgres.control("reload -D primary");
-    wait_until("it is demoted", || postgres.admin("secure", "SHOW transaction_read_only") == "on");
-    let id = new_id();
+    postgres.run_pg_ctl("promote -D standby");
+    postgres.run_as_superuser("postgres", "ALTER SYSTEM SET default_transaction_read_only = on");
+    postgres.run_pg_ctl("reload -D primary");
+    wait_until("it is demoted", || postgres.run_as_superuser("secure", "SHOW transaction_read_only") == "on");
+    let id = new_device_id();
     let statuses = [(); 2].map(|()| add_phone(&ann, &id));
     assert!(matches!(statuses, [503, 201] | [201, 200]), "at most one write fails: {statuses:?}");
     assert_eq!(on_standby("SELECT id FROM device"), id);
@@ -122,19 +129,19 @@ fn the_relay_skips_silent_and_read_only_hosts_and_follows_a_failover() {
 fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
     require::program("pgbouncer");
     let mut postgres = Postgres::start();
-    let (port, pushes) = (postgres.bouncer(), PushServer::start(&[]));
+    let (port, pushes) = (postgres.start_pgbouncer(), PushServer::start(&[]));
     let pooled = url(&[port], "plain");
-    let server = Server::managed(&pooled, &pushes.url);
-    access::pushes_end_with_access(&server, &pushes);
+    let server = Server::start_with_admin_api(&pooled, &pushes.url);
+    access::check_pushes_stop_when_access_ends(&server, &pushes);
     assert_eq!(
         psql(&pooled, "SELECT current_setting('statement_timeout'), count(*) FROM pg_prepared_statements"),
         "0|0"
     );
     psql(&url(&[port], "pgbouncer"), "RECONNECT");
-    access::deleted_phones_stay_out(&server);
-    access::deleted_ids_change_accounts(&server);
-    account_api::account_lifecycle(&server);
-    storage::revocation_survives_a_restore(&server, |sql| drop(psql(&pooled, sql)));
+    access::check_deleted_phones_need_newer_credentials(&server);
+    access::check_deleted_ids_are_reusable_by_other_accounts(&server);
+    account_api::check_account_lifecycle(&server);
+    storage::check_revocation_works_after_a_restore(&server, |sql| drop(psql(&pooled, sql)));
     assert_eq!(server.metric("account_failures", ""), 0);
 }
 
@@ -143,18 +150,21 @@ fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
 fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
     require::program("pgbouncer");
     let mut postgres = Postgres::start();
-    let (port, pushes) = (postgres.bouncer(), PushServer::start(&[]));
-    expect(&url(&[port], "plain?prepared_statements=1"), "prepared_statements must be true or false");
-    let server = Server::managed(&url(&[postgres.port], "plain?prepared_statements=true"), &pushes.url);
-    access::pushes_end_with_access(&server, &pushes);
-    postgres.admin("postgres", "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = 'plain'");
-    account_api::account_lifecycle(&server);
+    let (port, pushes) = (postgres.start_pgbouncer(), PushServer::start(&[]));
+    expect_outcome_with_url(&url(&[port], "plain?prepared_statements=1"), "prepared_statements must be true or false");
+    let server = Server::start_with_admin_api(&url(&[postgres.port], "plain?prepared_statements=true"), &pushes.url);
+    access::check_pushes_stop_when_access_ends(&server, &pushes);
+    postgres.run_as_superuser(
+        "postgres",
+        "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = 'plain'",
+    );
+    account_api::check_account_lifecycle(&server);
     drop(server);
 
     // The pool has one server connection, so another client can see the relay's statements.
-    let server = Server::managed(&url(&[port], "plain?prepared_statements=true"), &pushes.url);
+    let server = Server::start_with_admin_api(&url(&[port], "plain?prepared_statements=true"), &pushes.url);
     for _ in 0..2 {
-        assert_eq!(add_phone(&server.bearer("unknown"), &new_id()), 401);
+        assert_eq!(add_phone(&server.account_with_secret("unknown"), &new_device_id()), 401);
     }
     let reused = "SELECT generic_plans + custom_plans FROM pg_prepared_statements WHERE statement ~ 'hash_start'";
     assert_eq!(psql(&url(&[port], "plain"), reused), "2");
@@ -165,15 +175,15 @@ fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
 fn schema_1_is_migrated_by_its_owner_and_then_served_by_a_role_without_create() {
     let postgres = Postgres::start();
     let (restricted, pushes) = (url(&[postgres.port], "secure"), PushServer::start(&[]));
-    postgres.admin(
+    postgres.run_as_superuser(
         "secure",
         "ALTER DATABASE secure OWNER TO admin; REVOKE CREATE ON SCHEMA public FROM PUBLIC;
          ALTER DEFAULT PRIVILEGES GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO app",
     );
-    postgres.admin("secure", storage::SCHEMA_1);
-    expect(&restricted, "cannot create or upgrade the tables");
-    expect(&postgres.admin_url("secure"), "");
-    storage::migrated_data_is_whole(&Server::managed(&restricted, &pushes.url), &pushes);
+    postgres.run_as_superuser("secure", storage::SCHEMA_1);
+    expect_outcome_with_url(&restricted, "cannot create or upgrade the tables");
+    expect_outcome_with_url(&postgres.admin_url("secure"), "");
+    storage::check_migrated_data_is_intact(&Server::start_with_admin_api(&restricted, &pushes.url), &pushes);
 }
 
 #[test]
@@ -183,9 +193,9 @@ fn schema_2_is_migrated_and_jwts_have_the_same_guarantees_as_on_sqlite() {
     let url = url(&[postgres.port], "plain");
     psql(&url, jwt::SCHEMA_2);
     let relay = JwtRelay::start(&url, "");
-    jwt::migrated_data_is_whole(&relay);
-    jwt::expiry_ends_only_the_connection(&relay);
-    jwt::logout_with_a_refreshed_jwt_stops_pushes(&relay);
-    jwt::unseen_older_jwts_do_not_undo_a_deletion_or_revocation(&relay);
-    jwt::revocation_stops_pushes(&relay);
+    jwt::check_migrated_data_is_intact(&relay);
+    jwt::check_expiry_ends_only_the_connection(&relay);
+    jwt::check_logout_with_refreshed_jwt_stops_pushes(&relay);
+    jwt::check_older_jwts_cannot_undo_deletion_or_revocation(&relay);
+    jwt::check_revocation_stops_pushes(&relay);
 }

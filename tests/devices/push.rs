@@ -7,12 +7,12 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
-use crate::gorush::{Behaviour, NO_RESPONSE, PushServer, apns_payload_bytes};
-use crate::server::{Account, Route, Server, expect_quiet, new_id, register};
+use crate::gorush::{NO_RESPONSE, PushServer, PushServerBehaviour, apns_payload_bytes};
+use crate::server::{Account, DeviceConnection, Server, expect_no_pending_frames, new_device_id, register_frame};
 use crate::support::postgres::Certificates;
 use crate::support::{Http, request, wait_until};
 
-fn with_pushes(url: &str) -> Server {
+fn server_with_push_url(url: &str) -> Server {
     Server::start(|options| {
         options.env("AEP_PUSH_URL", url);
     })
@@ -20,28 +20,28 @@ fn with_pushes(url: &str) -> Server {
 
 /// A phone with this push token, which is not connected.
 #[track_caller]
-pub fn reachable(ann: &Account<'_>, platform: &str, token: &str) -> String {
-    let id = ann.add("mobile");
+pub fn add_phone_with_push_token(ann: &Account<'_>, platform: &str, token: &str) -> String {
+    let id = ann.add_device("mobile");
     let push = json!({"deviceId": id, "platform": platform, "token": token});
-    assert_eq!(ann.ask("PUT", "/api/devices/push-token", &push).status, 204);
+    assert_eq!(ann.request("PUT", "/api/devices/push-token", &push).status, 204);
     id
 }
 
-pub fn notify(route: &mut Route, title: &str, body: &str) {
-    route.tell("agent-notification-requested", json!({"sessionId": "s", "title": title, "body": body}));
+pub fn request_notification(route: &mut DeviceConnection, title: &str, body: &str) {
+    route.send_event("agent-notification-requested", json!({"sessionId": "s", "title": title, "body": body}));
 }
 
 #[test]
-fn a_desktop_that_registers_is_told_to_its_phones_without_a_sound() {
+fn a_desktop_registration_sends_a_silent_push_to_its_phones() {
     let pushes = PushServer::start(&[]);
-    let server = with_pushes(&pushes.url);
-    let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
-    reachable(&ann, "ios", "apple");
-    reachable(&ann, "android", "google");
-    reachable(&bob, "ios", "stranger");
-    let mut desktop = ann.desktop();
+    let server = server_with_push_url(&pushes.url);
+    let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
+    add_phone_with_push_token(&ann, "ios", "apple");
+    add_phone_with_push_token(&ann, "android", "google");
+    add_phone_with_push_token(&bob, "ios", "stranger");
+    let mut desktop = ann.connect_new_desktop();
     for _ in 0..2 {
-        let mut told = [pushes.next(), pushes.next()];
+        let mut told = [pushes.next_notification(), pushes.next_notification()];
         told.sort_by_key(|push| push["platform"].as_u64());
         for (push, (platform, token)) in told.iter().zip([(1, "apple"), (2, "google")]) {
             assert_eq!((&push["platform"], &push["tokens"]), (&json!(platform), &json!([token])), "{push}");
@@ -50,95 +50,104 @@ fn a_desktop_that_registers_is_told_to_its_phones_without_a_sound() {
             assert_eq!(data["relayInstanceId"], desktop.answer["relayInstanceId"], "{push}");
             assert_eq!(data["generation"].to_string().replace('"', ""), desktop.answer["generation"].to_string());
         }
-        desktop = ann.register("desktop", &register(&desktop.id));
+        desktop = ann.register("desktop", &register_frame(&desktop.id));
     }
 }
 
 #[test]
-fn an_alert_of_the_agent_is_pushed_and_that_of_a_phone_is_only_broadcast() {
+fn a_desktop_alert_is_pushed_but_a_phone_alert_is_only_broadcast() {
     let pushes = PushServer::start(&[]);
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
-    reachable(&ann, "android", "google");
-    notify(&mut phone, "from the phone", "b");
-    desktop.told("agent-notification-requested");
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
+    add_phone_with_push_token(&ann, "android", "google");
+    request_notification(&mut phone, "from the phone", "b");
+    desktop.expect_event("agent-notification-requested");
     let [title, body] = [256, 2048].map(|most| "é".repeat(most / 2));
-    notify(&mut desktop, &format!("{title}é"), &format!("{body}é"));
-    assert_eq!(phone.told("agent-notification-requested")["title"], format!("{title}é"), "broadcast as written");
-    let push = pushes.next();
+    request_notification(&mut desktop, &format!("{title}é"), &format!("{body}é"));
+    assert_eq!(
+        phone.expect_event("agent-notification-requested")["title"],
+        format!("{title}é"),
+        "broadcast as written"
+    );
+    let push = pushes.next_notification();
     assert_eq!((&push["title"], &push["message"]), (&json!(title), &json!(body)), "cut between characters");
 }
 
 /// Returns a JSON string with each UTF-16 code unit escaped.
-fn escaped(units: &[u16]) -> String {
+fn escape_utf16_as_json(units: &[u16]) -> String {
     format!("\"{}\"", units.iter().map(|unit| format!("\\u{unit:04x}")).collect::<String>())
 }
 
 #[test]
-fn an_alert_that_is_cut_at_any_utf16_offset_is_pushed() {
+fn an_alert_truncated_at_any_utf16_offset_is_pushed() {
     let pushes = PushServer::start(&[]);
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    reachable(&ann, "android", "google");
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    add_phone_with_push_token(&ann, "android", "google");
     let units: Vec<u16> = "😀\n👍🏽é".encode_utf16().collect();
     for cut in 1..units.len() {
         // The body also has an emoji directly after a cut.
         let (title, body) = (&units[..cut], &[&units[cut..], &units[..cut], &units[..2]].concat());
-        let payload = format!(r#"{{"sessionId":"s","title":{},"body":{}}}"#, escaped(title), escaped(body));
-        desktop.text(format!(r#"{{"type":"event","eventType":"agent-notification-requested","payload":{payload}}}"#));
-        let push = pushes.next();
+        let payload = format!(
+            r#"{{"sessionId":"s","title":{},"body":{}}}"#,
+            escape_utf16_as_json(title),
+            escape_utf16_as_json(body)
+        );
+        desktop
+            .send_text(format!(r#"{{"type":"event","eventType":"agent-notification-requested","payload":{payload}}}"#));
+        let push = pushes.next_notification();
         assert_eq!(push["title"], String::from_utf16_lossy(title));
         assert_eq!(push["message"], String::from_utf16_lossy(body));
     }
 }
 
 #[test]
-fn half_an_emoji_is_replaced_in_a_device_name_and_named_as_the_error_in_an_identifier() {
+fn a_lone_surrogate_is_replaced_in_a_device_name_but_rejected_in_an_identifier() {
     let server = Server::start(|_| {});
-    let ann = server.account("ann");
-    let body = format!(r#"{{"id":"{}","type":"mobile","name":"Ann \ud83d"}}"#, new_id());
+    let ann = server.create_account("ann");
+    let body = format!(r#"{{"id":"{}","type":"mobile","name":"Ann \ud83d"}}"#, new_device_id());
     let fields = [("Authorization", &*format!("Bearer {}", ann.secret)), ("Content-Type", "application/json")];
     let added = Http::exchange(&server, request("POST", "/api/devices", &fields, body.as_bytes())).1;
-    assert_eq!((added.status, &ann.devices()[0]["name"]), (201, &json!("Ann \u{fffd}")));
+    assert_eq!((added.status, &ann.list_devices()[0]["name"]), (201, &json!("Ann \u{fffd}")));
 
-    let desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
+    let desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
     let payload = r#"{"appSessionId":"s\ud83d","active":true}"#;
-    phone.text(format!(r#"{{"type":"event","eventType":"chat:timeline-interest","payload":{payload}}}"#));
-    let error = phone.json().to_string();
+    phone.send_text(format!(r#"{{"type":"event","eventType":"chat:timeline-interest","payload":{payload}}}"#));
+    let error = phone.read_json().to_string();
     assert!(error.contains("appSessionId") && error.contains("lone surrogate"), "{error}");
 }
 
 #[test]
-fn what_the_push_server_refuses_is_dropped_and_what_it_fails_at_comes_again() {
+fn rejected_pushes_are_dropped_and_push_server_failures_are_retried() {
     let pushes = PushServer::start(&[400, 500]);
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    reachable(&ann, "ios", "apple");
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    add_phone_with_push_token(&ann, "ios", "apple");
     for title in ["refused", "failed"] {
-        notify(&mut desktop, title, "b");
-        assert_eq!(pushes.next()["title"], title);
+        request_notification(&mut desktop, title, "b");
+        assert_eq!(pushes.next_notification()["title"], title);
     }
-    assert_eq!(pushes.next()["title"], "failed");
+    assert_eq!(pushes.next_notification()["title"], "failed");
 }
 
 #[test]
-fn a_push_server_that_never_answers_holds_nobody_up() {
+fn an_unresponsive_push_server_does_not_delay_devices() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let server = with_pushes(&format!("http://{}", silent.local_addr().unwrap()));
-    let ann = server.account("ann");
-    reachable(&ann, "ios", "apple");
-    let mut desktop = ann.desktop();
-    let mut phone = ann.phone(&desktop.id);
+    let server = server_with_push_url(&format!("http://{}", silent.local_addr().unwrap()));
+    let ann = server.create_account("ann");
+    add_phone_with_push_token(&ann, "ios", "apple");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
     for _ in 0..100 {
-        notify(&mut desktop, "t", "b");
-        phone.told("agent-notification-requested");
+        request_notification(&mut desktop, "t", "b");
+        phone.expect_event("agent-notification-requested");
     }
-    expect_quiet(&mut phone, &mut desktop);
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[track_caller]
@@ -148,16 +157,17 @@ fn expect_outcome(server: &Server, outcome: &str, phones: u64) {
 
 #[test]
 fn the_topic_goes_to_ios_only_and_alerts_have_a_sound_and_a_collapse_id() {
-    let pushes = PushServer::with(Behaviour { uses_p8_key: true, ..Behaviour::default() });
+    let pushes =
+        PushServer::with_behaviour(PushServerBehaviour { uses_p8_key: true, ..PushServerBehaviour::default() });
     let server = Server::start(|options| {
         options.env("AEP_PUSH_URL", &pushes.url).env("AEP_PUSH_TOPIC", "com.example.app");
     });
-    let ann = server.account("ann");
-    reachable(&ann, "ios", "apple");
-    reachable(&ann, "android", "google");
-    let mut desktop = ann.desktop();
-    notify(&mut desktop, "t", "b");
-    let mut all = [(); 4].map(|()| pushes.next());
+    let ann = server.create_account("ann");
+    add_phone_with_push_token(&ann, "ios", "apple");
+    add_phone_with_push_token(&ann, "android", "google");
+    let mut desktop = ann.connect_new_desktop();
+    request_notification(&mut desktop, "t", "b");
+    let mut all = [(); 4].map(|()| pushes.next_notification());
     all.sort_by_key(|push| (push.get("title").is_some(), push["platform"].as_u64()));
     assert_eq!(
         json!(all.each_ref().map(|push| &push["topic"])),
@@ -170,15 +180,19 @@ fn the_topic_goes_to_ios_only_and_alerts_have_a_sound_and_a_collapse_id() {
 
 #[test]
 fn failures_reported_with_status_200_are_counted_and_logged() {
-    let pushes = PushServer::with(Behaviour { uses_p8_key: true, android_disabled: true, ..Behaviour::default() });
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
-    reachable(&ann, "ios", "apple");
-    reachable(&ann, "android", "google");
-    let mut desktop = ann.desktop();
+    let pushes = PushServer::with_behaviour(PushServerBehaviour {
+        uses_p8_key: true,
+        android_disabled: true,
+        ..PushServerBehaviour::default()
+    });
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    add_phone_with_push_token(&ann, "ios", "apple");
+    add_phone_with_push_token(&ann, "android", "google");
+    let mut desktop = ann.connect_new_desktop();
     expect_outcome(&server, "refused", 2);
     // A configuration error must not remove the tokens.
-    notify(&mut desktop, "t", "b");
+    request_notification(&mut desktop, "t", "b");
     expect_outcome(&server, "refused", 4);
     expect_outcome(&server, "sent", 0);
     wait_until("both are logged", || {
@@ -189,15 +203,15 @@ fn failures_reported_with_status_200_are_counted_and_logged() {
 #[test]
 fn only_dead_tokens_are_removed_although_gorush_masks_them() {
     let pushes = PushServer::start(&[]);
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
     let token = |platform: &str, state: &str| format!("{platform:0>30}{state:0<34}");
     for (platform, state) in [("ios", "dead"), ("ios", "fine"), ("android", "dead"), ("android", "fine")] {
-        reachable(&ann, platform, &token(platform, state));
+        add_phone_with_push_token(&ann, platform, &token(platform, state));
     }
-    let mut desktop = ann.desktop();
+    let mut desktop = ann.connect_new_desktop();
     expect_outcome(&server, "refused", 2);
-    notify(&mut desktop, "t", "b");
+    request_notification(&mut desktop, "t", "b");
     let mut alerts = [pushes.next_alert(), pushes.next_alert()];
     alerts.sort_by_key(|push| push["platform"].as_u64());
     assert_eq!(alerts.map(|mut push| push["tokens"].take()), ["ios", "android"].map(|to| json!([token(to, "fine")])));
@@ -207,15 +221,15 @@ fn only_dead_tokens_are_removed_although_gorush_masks_them() {
 #[test]
 fn a_temporary_provider_error_is_retried_for_the_failed_phones_only() {
     let outages = ["ServiceUnavailable", "Post \"https://apns.test/3/device/{token}\": EOF"].into();
-    let pushes = PushServer::with(Behaviour { outages, ..Behaviour::default() });
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
+    let pushes = PushServer::with_behaviour(PushServerBehaviour { outages, ..PushServerBehaviour::default() });
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
     let tokens = ["dead", "flaky", "fine"].map(|state| format!("{:0>30}{state:0<34}", ""));
-    tokens.iter().for_each(|token| drop(reachable(&ann, "ios", token)));
-    notify(&mut desktop, "t", "b");
-    let first = pushes.next();
-    for retry in [pushes.next(), pushes.next()] {
+    tokens.iter().for_each(|token| drop(add_phone_with_push_token(&ann, "ios", token)));
+    request_notification(&mut desktop, "t", "b");
+    let first = pushes.next_notification();
+    for retry in [pushes.next_notification(), pushes.next_notification()] {
         assert_eq!((&retry["tokens"], &retry["collapse_id"]), (&json!([tokens[1]]), &first["collapse_id"]));
     }
     expect_outcome(&server, "sent", 2);
@@ -227,28 +241,32 @@ fn a_temporary_provider_error_is_retried_for_the_failed_phones_only() {
 #[test]
 fn an_unanswered_alert_is_repeated_once_with_the_same_collapse_id() {
     let pushes = PushServer::start(&[NO_RESPONSE, 504]);
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    reachable(&ann, "ios", "apple");
-    notify(&mut desktop, "t", "b");
-    let first = pushes.next();
-    assert_eq!(pushes.next(), first);
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    add_phone_with_push_token(&ann, "ios", "apple");
+    request_notification(&mut desktop, "t", "b");
+    let first = pushes.next_notification();
+    assert_eq!(pushes.next_notification(), first);
     expect_outcome(&server, "given-up", 1);
-    notify(&mut desktop, "t", "b");
-    assert_ne!(pushes.next()["collapse_id"], first["collapse_id"], "separate alerts do not replace each other");
+    request_notification(&mut desktop, "t", "b");
+    assert_ne!(
+        pushes.next_notification()["collapse_id"],
+        first["collapse_id"],
+        "separate alerts do not replace each other"
+    );
 }
 
 #[test]
 fn an_alert_fits_into_4096_bytes_after_escaping() {
     let pushes = PushServer::start(&[]);
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    reachable(&ann, "ios", "apple");
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    add_phone_with_push_token(&ann, "ios", "apple");
     for text in ["<>&", "\"\\\n", "\u{1}", "\u{2028}", "𝄞<<"].map(|text| text.repeat(2048)) {
-        desktop.tell("agent-notification-requested", json!({"sessionId": text, "title": text, "body": text}));
-        let push = pushes.next();
+        desktop.send_event("agent-notification-requested", json!({"sessionId": text, "title": text, "body": text}));
+        let push = pushes.next_notification();
         assert!((3800..=4096).contains(&apns_payload_bytes(&push)), "{push}");
         assert!(text.starts_with(push["message"].as_str().unwrap()));
     }
@@ -257,41 +275,46 @@ fn an_alert_fits_into_4096_bytes_after_escaping() {
 #[test]
 fn a_queued_alert_is_not_sent_to_a_phone_that_has_logged_out_meanwhile() {
     let (hold, gate) = mpsc::channel();
-    let pushes = PushServer::with(Behaviour { statuses: [503].into(), gate: Some(gate), ..Behaviour::default() });
-    let server = with_pushes(&pushes.url);
-    let ann = server.account("ann");
-    let (mut desktop, leaving) = (ann.desktop(), ann.again());
-    reachable(&ann, "ios", "stays");
-    reachable(&leaving, "ios", "leaves");
-    notify(&mut desktop, "t", "b");
-    assert_eq!(pushes.next()["tokens"].as_array().unwrap().len(), 2);
-    assert_eq!(leaving.ask("POST", "/api/logout", &Value::Null).status, 204);
+    let pushes = PushServer::with_behaviour(PushServerBehaviour {
+        statuses: [503].into(),
+        gate: Some(gate),
+        ..PushServerBehaviour::default()
+    });
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    let (mut desktop, leaving) = (ann.connect_new_desktop(), ann.with_new_token());
+    add_phone_with_push_token(&ann, "ios", "stays");
+    add_phone_with_push_token(&leaving, "ios", "leaves");
+    request_notification(&mut desktop, "t", "b");
+    assert_eq!(pushes.next_notification()["tokens"].as_array().unwrap().len(), 2);
+    assert_eq!(leaving.request("POST", "/api/logout", &Value::Null).status, 204);
     drop(hold);
-    assert_eq!(pushes.next()["tokens"], json!(["stays"]));
+    assert_eq!(pushes.next_notification()["tokens"], json!(["stays"]));
 }
 
 #[test]
 fn a_flood_of_alerts_neither_drops_nor_delays_another_accounts_alert() {
     let (hold, gate) = mpsc::channel();
-    let pushes = PushServer::with(Behaviour { gate: Some(gate), ..Behaviour::default() });
-    let server = with_pushes(&pushes.url);
-    let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
+    let pushes = PushServer::with_behaviour(PushServerBehaviour { gate: Some(gate), ..PushServerBehaviour::default() });
+    let server = server_with_push_url(&pushes.url);
+    let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
     // Two desktops stay within the rate limit.
-    let (mut first, mut second, mut quiet) = (ann.desktop(), ann.desktop(), bob.desktop());
-    let (mut witness, mut other_witness) = (ann.phone(&first.id), bob.phone(&quiet.id));
-    (0..40).for_each(|number| drop(reachable(&ann, "ios", &format!("ann-{number}"))));
-    reachable(&bob, "ios", "bob");
-    (0..100).for_each(|_| notify(&mut first, "flood", "b"));
-    pushes.next();
-    notify(&mut quiet, "single", "b");
-    other_witness.told("agent-notification-requested");
-    (0..290).for_each(|_| notify(&mut second, "flood", "b"));
-    (0..390).for_each(|_| drop(witness.told("agent-notification-requested")));
-    ann.devices();
+    let (mut first, mut second, mut quiet) =
+        (ann.connect_new_desktop(), ann.connect_new_desktop(), bob.connect_new_desktop());
+    let (mut witness, mut other_witness) = (ann.connect_new_phone(&first.id), bob.connect_new_phone(&quiet.id));
+    (0..40).for_each(|number| drop(add_phone_with_push_token(&ann, "ios", &format!("ann-{number}"))));
+    add_phone_with_push_token(&bob, "ios", "bob");
+    (0..100).for_each(|_| request_notification(&mut first, "flood", "b"));
+    pushes.next_notification();
+    request_notification(&mut quiet, "single", "b");
+    other_witness.expect_event("agent-notification-requested");
+    (0..290).for_each(|_| request_notification(&mut second, "flood", "b"));
+    (0..390).for_each(|_| drop(witness.expect_event("agent-notification-requested")));
+    ann.list_devices();
     wait_until("all recipients are looked up", || server.metric("account_questions", "") == 0);
     wait_until("the flood overflows the queue", || server.metric("pushes", "dropped") > 0);
     // The push server has not answered anything yet, and the flood cannot occupy all 32 requests.
-    assert!((0..32).any(|_| pushes.next()["title"] == "single"));
+    assert!((0..32).any(|_| pushes.next_notification()["title"] == "single"));
     drop(hold);
 }
 
@@ -303,16 +326,17 @@ fn an_https_push_server_must_have_a_trusted_certificate() {
     let key = PrivateKeyDer::from_pem_file(files.path("server.key")).unwrap();
     #[allow(deprecated, reason = "this build has only one crypto provider")]
     let tls = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
-    let pushes = PushServer::with(Behaviour { tls: Some(Arc::new(tls)), ..Behaviour::default() });
+    let pushes =
+        PushServer::with_behaviour(PushServerBehaviour { tls: Some(Arc::new(tls)), ..PushServerBehaviour::default() });
     for (roots, is_trusted) in [("other.crt", false), ("ca.crt", true)] {
         let server = Server::start(|options| {
             options.env("AEP_PUSH_URL", &pushes.url).env("SSL_CERT_FILE", files.path(roots));
         });
-        let ann = server.account("ann");
-        reachable(&ann, "ios", roots);
-        let _desktop = ann.desktop();
+        let ann = server.create_account("ann");
+        add_phone_with_push_token(&ann, "ios", roots);
+        let _desktop = ann.connect_new_desktop();
         if is_trusted {
-            assert_eq!(pushes.next()["tokens"], json!([roots]));
+            assert_eq!(pushes.next_notification()["tokens"], json!([roots]));
             expect_outcome(&server, "sent", 1);
         } else {
             wait_until("the certificate is refused", || server.stderr().contains("UnknownIssuer; retrying"));

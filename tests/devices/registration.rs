@@ -8,163 +8,199 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use crate::server::{
-    Route, Server, call, closing, expect_error, expect_quiet, expect_refused, new_id, register, register_phone,
-    scratch, with,
+    DeviceConnection, Server, call_frame, expect_error, expect_error_and_close, expect_no_pending_frames,
+    new_device_id, phone_register_frame, read_close_frame, register_frame, scratch_path, with_member,
 };
 use crate::support::{frame_bytes, opcode, wait_until};
 
 /// With this first frame the device is refused.
 #[track_caller]
-fn refused(server: &Server, secret: &str, device_type: &str, first: &Value, code: &str) {
-    expect_refused(server.bearer(secret).says(device_type, first), code, 1008);
+fn expect_registration_rejected(server: &Server, secret: &str, device_type: &str, first: &Value, code: &str) {
+    expect_error_and_close(server.account_with_secret(secret).connect_and_send(device_type, first), code, 1008);
 }
 
 #[test]
-fn invalid_client_type_is_neither_desktop_nor_mobile() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let first = register(&ann.add("desktop"));
-    refused(&server, &ann.secret, "tablet", &first, "invalidClientType");
-    refused(&server, &ann.secret, "", &first, "invalidClientType");
-    let mut ws = ann.socket(&[]);
-    ws.text(first.to_string());
-    expect_refused(ws, "invalidClientType", 1008);
+fn a_client_type_other_than_desktop_or_mobile_is_rejected() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let first = register_frame(&ann.add_device("desktop"));
+    expect_registration_rejected(&server, &ann.secret, "tablet", &first, "invalidClientType");
+    expect_registration_rejected(&server, &ann.secret, "", &first, "invalidClientType");
+    let mut ws = ann.open_websocket(&[]);
+    ws.send_text(first.to_string());
+    expect_error_and_close(ws, "invalidClientType", 1008);
 }
 
 #[test]
-fn invalid_device_id_is_not_a_uuid() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    for id in [json!(""), json!("desk"), json!(new_id().replace('-', "g")), json!(7), json!(null)] {
-        refused(&server, &ann.secret, "desktop", &with(register(""), "deviceId", id), "invalidDeviceId");
+fn a_device_id_that_is_not_a_uuid_is_rejected() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    for id in [json!(""), json!("desk"), json!(new_device_id().replace('-', "g")), json!(7), json!(null)] {
+        expect_registration_rejected(
+            &server,
+            &ann.secret,
+            "desktop",
+            &with_member(register_frame(""), "deviceId", id),
+            "invalidDeviceId",
+        );
     }
 }
 
 #[test]
-fn device_not_found_was_not_registered_over_http() {
-    let server = Server::plain();
-    refused(&server, &server.account("ann").secret, "desktop", &register(&new_id()), "deviceNotFound");
+fn a_device_not_added_over_http_gets_device_not_found() {
+    let server = Server::start_default();
+    expect_registration_rejected(
+        &server,
+        &server.create_account("ann").secret,
+        "desktop",
+        &register_frame(&new_device_id()),
+        "deviceNotFound",
+    );
 }
 
 #[test]
-fn device_ownership_failed_is_another_accounts_row() {
-    let server = Server::plain();
-    let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
-    refused(&server, &bob.secret, "desktop", &register(&ann.add("desktop")), "deviceOwnershipFailed");
+fn another_accounts_device_gets_device_ownership_failed() {
+    let server = Server::start_default();
+    let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
+    expect_registration_rejected(
+        &server,
+        &bob.secret,
+        "desktop",
+        &register_frame(&ann.add_device("desktop")),
+        "deviceOwnershipFailed",
+    );
 }
 
 #[test]
-fn device_type_mismatch_differs_from_the_row() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    refused(&server, &ann.secret, "mobile", &register(&ann.add("desktop")), "deviceTypeMismatch");
-    refused(&server, &ann.secret, "desktop", &register(&ann.add("mobile")), "deviceTypeMismatch");
+fn a_type_different_from_the_stored_one_gets_device_type_mismatch() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    expect_registration_rejected(
+        &server,
+        &ann.secret,
+        "mobile",
+        &register_frame(&ann.add_device("desktop")),
+        "deviceTypeMismatch",
+    );
+    expect_registration_rejected(
+        &server,
+        &ann.secret,
+        "desktop",
+        &register_frame(&ann.add_device("mobile")),
+        "deviceTypeMismatch",
+    );
 }
 
 #[test]
-fn desktop_relay_disabled_is_not_eligible_until_it_is_enabled_again() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
+fn a_disabled_desktop_is_rejected_until_it_is_enabled_again() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
     let path = format!("/api/devices/{}", desktop.id);
-    assert_eq!(ann.ask("PATCH", &path, &json!({"relayEnabled": false})).status, 200);
+    assert_eq!(ann.request("PATCH", &path, &json!({"relayEnabled": false})).status, 200);
     desktop.expect_close(4005);
-    refused(&server, &ann.secret, "desktop", &register(&desktop.id), "desktopRelayDisabled");
-    assert_eq!(ann.ask("PATCH", &path, &json!({"relayEnabled": true})).status, 200);
-    ann.register("desktop", &register(&desktop.id));
+    expect_registration_rejected(&server, &ann.secret, "desktop", &register_frame(&desktop.id), "desktopRelayDisabled");
+    assert_eq!(ann.request("PATCH", &path, &json!({"relayEnabled": true})).status, 200);
+    ann.register("desktop", &register_frame(&desktop.id));
 }
 
 #[test]
-fn desktop_device_forgotten_until_it_is_added_again() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let id = ann.add("desktop");
-    assert_eq!(ann.ask("DELETE", &format!("/api/devices/{id}"), &Value::Null).status, 204);
-    refused(&server, &ann.secret, "desktop", &register(&id), "desktopDeviceForgotten");
-    let ann = ann.again();
-    ann.ask("POST", "/api/devices", &json!({"id": id, "type": "desktop", "name": "d"}));
-    ann.register("desktop", &register(&id));
+fn a_deleted_desktop_is_rejected_until_it_is_added_again() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let id = ann.add_device("desktop");
+    assert_eq!(ann.request("DELETE", &format!("/api/devices/{id}"), &Value::Null).status, 204);
+    expect_registration_rejected(&server, &ann.secret, "desktop", &register_frame(&id), "desktopDeviceForgotten");
+    let ann = ann.with_new_token();
+    ann.request("POST", "/api/devices", &json!({"id": id, "type": "desktop", "name": "d"}));
+    ann.register("desktop", &register_frame(&id));
 }
 
 #[test]
-fn protocol_update_required_is_a_version_missing_or_below_the_floor() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let first = register(&ann.add("desktop"));
+fn a_missing_or_too_old_version_gets_protocol_update_required() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let first = register_frame(&ann.add_device("desktop"));
     let mut without = first.clone();
     without.as_object_mut().unwrap().remove("relayProtocolVersion");
-    refused(&server, &ann.secret, "desktop", &without, "protocolUpdateRequired");
-    let below = with(first.clone(), "relayProtocolVersion", "0.9");
-    refused(&server, &ann.secret, "desktop", &below, "protocolUpdateRequired");
-    ann.register("desktop", &with(first, "relayProtocolVersion", "1.10"));
+    expect_registration_rejected(&server, &ann.secret, "desktop", &without, "protocolUpdateRequired");
+    let below = with_member(first.clone(), "relayProtocolVersion", "0.9");
+    expect_registration_rejected(&server, &ann.secret, "desktop", &below, "protocolUpdateRequired");
+    ann.register("desktop", &with_member(first, "relayProtocolVersion", "1.10"));
 }
 
 #[test]
-fn invalid_relay_protocol_version_cannot_be_parsed() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let first = register(&ann.add("desktop"));
+fn an_unparsable_protocol_version_is_rejected() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let first = register_frame(&ann.add_device("desktop"));
     for version in ["", "1", "1.", ".1", "one.two", "1.0.0", "-1.0", " 1.0", "1.99999999999999999999"] {
-        let first = with(first.clone(), "relayProtocolVersion", version);
-        refused(&server, &ann.secret, "desktop", &first, "invalidRelayProtocolVersion");
+        let first = with_member(first.clone(), "relayProtocolVersion", version);
+        expect_registration_rejected(&server, &ann.secret, "desktop", &first, "invalidRelayProtocolVersion");
     }
 }
 
 #[test]
-fn invalid_resume_is_a_token_unknown_or_of_another_device() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let [desktop, other] = [ann.desktop(), ann.desktop()];
+fn an_unknown_or_other_devices_resume_token_is_rejected() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let [desktop, other] = [ann.connect_new_desktop(), ann.connect_new_desktop()];
     let token = &desktop.answer["resumeToken"];
     for (id, token) in [(&desktop.id, &json!("unknown")), (&desktop.id, &json!("")), (&other.id, token)] {
-        refused(&server, &ann.secret, "desktop", &with(register(id), "resumeToken", token.clone()), "invalidResume");
+        expect_registration_rejected(
+            &server,
+            &ann.secret,
+            "desktop",
+            &with_member(register_frame(id), "resumeToken", token.clone()),
+            "invalidResume",
+        );
     }
-    let newer = ann.register("desktop", &register(&desktop.id));
-    refused(&server, &ann.secret, "desktop", &desktop.resume(), "invalidResume");
-    assert_eq!(ann.register("desktop", &newer.resume()).answer["type"], "resumed", "one token per device");
+    let newer = ann.register("desktop", &register_frame(&desktop.id));
+    expect_registration_rejected(&server, &ann.secret, "desktop", &desktop.resume_frame(), "invalidResume");
+    assert_eq!(ann.register("desktop", &newer.resume_frame()).answer["type"], "resumed", "one token per device");
 }
 
 #[test]
-fn invalid_resume_is_a_token_that_expired() {
+fn an_expired_resume_token_is_rejected() {
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_RESUME_TIME", 0.05);
     });
-    let ann = server.account("ann");
-    let desktop = ann.desktop();
+    let ann = server.create_account("ann");
+    let desktop = ann.connect_new_desktop();
     let expires = Duration::from_millis(desktop.answer["expiresAt"].as_u64().unwrap() + 10);
     wait_until("the session expires", || SystemTime::now().duration_since(UNIX_EPOCH).unwrap() > expires);
-    refused(&server, &ann.secret, "desktop", &desktop.resume(), "invalidResume");
+    expect_registration_rejected(&server, &ann.secret, "desktop", &desktop.resume_frame(), "invalidResume");
 }
 
 #[test]
-fn a_sign_out_ends_the_resume_sessions_of_its_token_alone() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let leaving = ann.again();
-    let [left, kept] = [leaving.desktop(), ann.desktop()];
-    assert_eq!(leaving.ask("POST", "/api/logout", &Value::Null).status, 204);
-    refused(&server, &ann.secret, "desktop", &left.resume(), "invalidResume");
-    assert_eq!(ann.register("desktop", &kept.resume()).answer["type"], "resumed");
+fn a_sign_out_ends_only_the_resume_sessions_of_its_token() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let leaving = ann.with_new_token();
+    let [left, kept] = [leaving.connect_new_desktop(), ann.connect_new_desktop()];
+    assert_eq!(leaving.request("POST", "/api/logout", &Value::Null).status, 204);
+    expect_registration_rejected(&server, &ann.secret, "desktop", &left.resume_frame(), "invalidResume");
+    assert_eq!(ann.register("desktop", &kept.resume_frame()).answer["type"], "resumed");
 }
 
 #[test]
-fn a_protocol_policy_that_is_unavailable_or_invalid_is_the_servers_fault() {
-    let policy = scratch("policy");
+fn a_missing_or_invalid_policy_file_rejects_registration_with_1011() {
+    let policy = scratch_path("policy");
     let saved = "\u{feff}{\r\n  \"minimumVersion\": \"2.9\"\r\n}\r\n\r\n";
     fs::write(&policy, saved).unwrap();
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_POLICY", policy.display());
     });
-    let ann = server.account("ann");
-    let first = with(register(&ann.add("desktop")), "relayProtocolVersion", "2.9");
+    let ann = server.create_account("ann");
+    let first = with_member(register_frame(&ann.add_device("desktop")), "relayProtocolVersion", "2.9");
     fs::remove_file(&policy).unwrap();
-    expect_refused(ann.says("desktop", &first), "relayProtocolPolicyUnavailable", 1011);
+    expect_error_and_close(ann.connect_and_send("desktop", &first), "relayProtocolPolicyUnavailable", 1011);
     for text in ["", "{}", r#"{"minimumVersion":2.9}"#, r#"{"minimumVersion":"2"}"#] {
         fs::write(&policy, text).unwrap();
-        expect_refused(ann.says("desktop", &first), "invalidRelayProtocolPolicy", 1011);
+        expect_error_and_close(ann.connect_and_send("desktop", &first), "invalidRelayProtocolPolicy", 1011);
     }
     fs::write(&policy, r#"{"minimumVersion":"2.10"}"#).unwrap();
-    expect_refused(ann.says("desktop", &first), "protocolUpdateRequired", 1008);
+    expect_error_and_close(ann.connect_and_send("desktop", &first), "protocolUpdateRequired", 1008);
     fs::write(&policy, saved.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
     ann.register("desktop", &first);
     fs::remove_file(&policy).unwrap();
@@ -172,109 +208,113 @@ fn a_protocol_policy_that_is_unavailable_or_invalid_is_the_servers_fault() {
 
 /// Whoever comes is upgraded and refused: nobody can say who it is.
 #[track_caller]
-fn expect_unavailable(database: &str) {
+fn expect_validation_unavailable(database: &str) {
     let server = Server::start(|options| {
         options.env("AEP_DATABASE_URL", database).env("AEP_DEVICE_VALIDATION_TIME", 0.1);
     });
-    let somebody = server.bearer("somebody");
-    expect_refused(somebody.says("desktop", &register(&new_id())), "deviceValidationUnavailable", 1011);
-    somebody.ask("GET", "/api/devices", &Value::Null).expect_refusal(503, "busy");
+    let somebody = server.account_with_secret("somebody");
+    expect_error_and_close(
+        somebody.connect_and_send("desktop", &register_frame(&new_device_id())),
+        "deviceValidationUnavailable",
+        1011,
+    );
+    somebody.request("GET", "/api/devices", &Value::Null).expect_error(503, "busy");
     // What needs no database is told first.
-    expect_refused(somebody.says("tablet", &register("")), "invalidClientType", 1008);
-    expect_refused(somebody.says("desktop", &register("")), "invalidDeviceId", 1008);
-    let without_version = json!({"type": "register", "deviceId": new_id()});
-    expect_refused(somebody.says("desktop", &without_version), "protocolUpdateRequired", 1008);
+    expect_error_and_close(somebody.connect_and_send("tablet", &register_frame("")), "invalidClientType", 1008);
+    expect_error_and_close(somebody.connect_and_send("desktop", &register_frame("")), "invalidDeviceId", 1008);
+    let without_version = json!({"type": "register", "deviceId": new_device_id()});
+    expect_error_and_close(somebody.connect_and_send("desktop", &without_version), "protocolUpdateRequired", 1008);
 }
 
 #[test]
-fn device_validation_unavailable_is_a_database_out_of_reach() {
-    expect_unavailable("postgres://nobody@127.0.0.1:1/none");
+fn an_unreachable_database_causes_device_validation_unavailable() {
+    expect_validation_unavailable("postgres://nobody@127.0.0.1:1/none");
 }
 
 #[test]
-fn device_validation_unavailable_is_a_database_that_never_answers() {
+fn an_unresponsive_database_causes_device_validation_unavailable() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    expect_unavailable(&format!("postgres://nobody@{}/none", silent.local_addr().unwrap()));
+    expect_validation_unavailable(&format!("postgres://nobody@{}/none", silent.local_addr().unwrap()));
 }
 
 #[test]
-fn validation_db_error_is_a_query_that_fails() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let first = register(&ann.add("desktop"));
-    let mut ws = ann.socket(&[("X-Client-Type", "desktop")]);
+fn a_failing_query_causes_validation_db_error() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let first = register_frame(&ann.add_device("desktop"));
+    let mut ws = ann.open_websocket(&[("X-Client-Type", "desktop")]);
     let file = rusqlite::Connection::open(server.directory().join("accounts.db")).unwrap();
     let mut tables = file.prepare("SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite_%'");
     let tables: Vec<String> =
         tables.as_mut().unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect();
     let drop: String = tables.iter().map(|table| format!("DROP TABLE {table};")).collect();
     file.execute_batch(&format!("PRAGMA foreign_keys = OFF; {drop}")).unwrap();
-    ws.text(first.to_string());
-    expect_refused(ws, "validation_db_error", 1011);
+    ws.send_text(first.to_string());
+    expect_error_and_close(ws, "validation_db_error", 1011);
 }
 
 #[test]
-fn a_key_without_read_is_forbidden() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let first = register(&ann.add("desktop"));
-    refused(&server, &ann.key("rpc,write").secret, "desktop", &first, "forbidden");
-    ann.key("read").register("desktop", &first);
+fn an_api_key_without_the_read_scope_is_forbidden() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let first = register_frame(&ann.add_device("desktop"));
+    expect_registration_rejected(&server, &ann.with_new_api_key("rpc,write").secret, "desktop", &first, "forbidden");
+    ann.with_new_api_key("read").register("desktop", &first);
 }
 
 #[test]
-fn of_two_faults_the_earlier_in_the_order_is_told() {
-    let server = Server::plain();
-    let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
-    let forgotten = ann.add("mobile");
-    ann.ask("DELETE", &format!("/api/devices/{forgotten}"), &Value::Null);
-    let disabled = ann.add("desktop");
-    ann.ask("PATCH", &format!("/api/devices/{disabled}"), &json!({"relayEnabled": false}));
-    let versioned = |id: &str, version: Value| with(register(id), "relayProtocolVersion", version);
-    let blind = ann.key("write").secret;
+fn a_registration_with_two_errors_reports_the_one_checked_first() {
+    let server = Server::start_default();
+    let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
+    let forgotten = ann.add_device("mobile");
+    ann.request("DELETE", &format!("/api/devices/{forgotten}"), &Value::Null);
+    let disabled = ann.add_device("desktop");
+    ann.request("PATCH", &format!("/api/devices/{disabled}"), &json!({"relayEnabled": false}));
+    let versioned = |id: &str, version: Value| with_member(register_frame(id), "relayProtocolVersion", version);
+    let blind = ann.with_new_api_key("write").secret;
     let ann = &*ann.secret;
     for (secret, device_type, first, code) in [
-        (&*blind, "tablet", register(""), "invalidClientType"),
+        (&*blind, "tablet", register_frame(""), "invalidClientType"),
         (&blind, "desktop", versioned("", json!("x")), "forbidden"),
         (ann, "desktop", versioned("", json!("x")), "invalidRelayProtocolVersion"),
         (ann, "desktop", versioned("", json!("0.1")), "protocolUpdateRequired"),
-        (ann, "desktop", with(register("x"), "resumeToken", "x"), "invalidDeviceId"),
-        (ann, "desktop", register(&bob.add("mobile")), "deviceOwnershipFailed"),
-        (ann, "desktop", register(&forgotten), "desktopDeviceForgotten"),
-        (ann, "mobile", register(&disabled), "deviceTypeMismatch"),
-        (ann, "desktop", with(register(&disabled), "resumeToken", "x"), "desktopRelayDisabled"),
+        (ann, "desktop", with_member(register_frame("x"), "resumeToken", "x"), "invalidDeviceId"),
+        (ann, "desktop", register_frame(&bob.add_device("mobile")), "deviceOwnershipFailed"),
+        (ann, "desktop", register_frame(&forgotten), "desktopDeviceForgotten"),
+        (ann, "mobile", register_frame(&disabled), "deviceTypeMismatch"),
+        (ann, "desktop", with_member(register_frame(&disabled), "resumeToken", "x"), "desktopRelayDisabled"),
     ] {
-        refused(&server, secret, device_type, &first, code);
+        expect_registration_rejected(&server, secret, device_type, &first, code);
     }
 }
 
 #[test]
-fn registration_required_is_another_first_frame_or_none_in_time() {
+fn a_wrong_or_late_first_frame_gets_registration_required() {
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_REGISTER_TIME", 0.2);
     });
-    let ann = server.account("ann");
+    let ann = server.create_account("ann");
     for first in [r#"{"type":"heartbeat"}"#, r#"{"type":"rpc.request","id":1,"method":"m"}"#, "{}", "[]", "register"] {
-        let mut ws = ann.socket(&[("X-Client-Type", "desktop")]);
-        ws.text(first);
-        expect_refused(ws, "registrationRequired", 1008);
+        let mut ws = ann.open_websocket(&[("X-Client-Type", "desktop")]);
+        ws.send_text(first);
+        expect_error_and_close(ws, "registrationRequired", 1008);
     }
-    expect_refused(ann.socket(&[("X-Client-Type", "desktop")]), "registrationRequired", 1008);
+    expect_error_and_close(ann.open_websocket(&[("X-Client-Type", "desktop")]), "registrationRequired", 1008);
 }
 
 #[test]
-fn registered_has_a_token_and_resumed_has_the_same_session_and_none() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let first = ann.desktop();
+fn registering_issues_a_resume_token_and_resuming_keeps_the_session() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let first = ann.connect_new_desktop();
     let answer = first.answer.clone();
     let members: Vec<&String> = answer.as_object().unwrap().keys().collect();
     assert_eq!(members, ["expiresAt", "generation", "relayInstanceId", "resumeToken", "sessionId", "type"]);
     assert_eq!(answer["generation"], 1);
     // In upper case it is the same device.
-    let resume = with(first.resume(), "deviceId", first.id.to_uppercase());
+    let resume = with_member(first.resume_frame(), "deviceId", first.id.to_uppercase());
     for generation in 2..5 {
-        let Route { answer: resumed, .. } = ann.register("desktop", &resume);
+        let DeviceConnection { answer: resumed, .. } = ann.register("desktop", &resume);
         let expected = json!({
             "type": "resumed", "sessionId": answer["sessionId"], "expiresAt": resumed["expiresAt"],
             "relayInstanceId": answer["relayInstanceId"], "generation": generation,
@@ -282,64 +322,64 @@ fn registered_has_a_token_and_resumed_has_the_same_session_and_none() {
         assert_eq!(resumed, expected);
         assert!(resumed["expiresAt"].as_u64() >= answer["expiresAt"].as_u64(), "{resumed}");
     }
-    let fresh = ann.register("desktop", &register(&first.id));
+    let fresh = ann.register("desktop", &register_frame(&first.id));
     assert_eq!(fresh.answer["generation"], 5);
     assert_ne!(fresh.answer["sessionId"], answer["sessionId"]);
 }
 
 #[test]
-fn the_target_is_the_frames_else_the_headers_at_every_registration() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let [mut framed, mut headed] = [ann.desktop(), ann.desktop()];
-    framed.told_status(&headed.id, "connected");
-    let id = ann.add("mobile");
+fn each_registration_takes_its_target_desktop_from_the_frame_or_else_the_header() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let [mut framed, mut headed] = [ann.connect_new_desktop(), ann.connect_new_desktop()];
+    framed.expect_device_status(&headed.id, "connected");
+    let id = ann.add_device("mobile");
     let fields = [("X-Client-Type", "mobile"), ("X-Target-Desktop-Device-ID", &*headed.id)];
-    let mut ws = ann.socket(&fields);
-    ws.text(register_phone(&id, &framed.id).to_string());
-    let answer = ws.json();
-    ws.text(call("to the frame's").to_string());
-    assert_eq!(framed.asked()["id"], "to the frame's");
-    let mut ws = ann.socket(&fields);
-    ws.text(with(register(&id), "resumeToken", answer["resumeToken"].clone()).to_string());
-    assert_eq!(ws.json()["type"], "resumed");
-    ws.text(call("to the header's").to_string());
-    assert_eq!(headed.asked()["id"], "to the header's");
+    let mut ws = ann.open_websocket(&fields);
+    ws.send_text(phone_register_frame(&id, &framed.id).to_string());
+    let answer = ws.read_json();
+    ws.send_text(call_frame("to the frame's").to_string());
+    assert_eq!(framed.expect_call()["id"], "to the frame's");
+    let mut ws = ann.open_websocket(&fields);
+    ws.send_text(with_member(register_frame(&id), "resumeToken", answer["resumeToken"].clone()).to_string());
+    assert_eq!(ws.read_json()["type"], "resumed");
+    ws.send_text(call_frame("to the header's").to_string());
+    assert_eq!(headed.expect_call()["id"], "to the header's");
 }
 
 #[test]
-fn frames_behind_the_first_wait_for_its_answer() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut desktop = ann.desktop();
-    let id = ann.add("mobile");
-    let mut ws = ann.socket(&[("X-Client-Type", "mobile")]);
-    let frames = [register_phone(&id, &desktop.id), json!({"type": "heartbeat"}), call(1)];
+fn frames_sent_after_register_wait_until_registration_completes() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let id = ann.add_device("mobile");
+    let mut ws = ann.open_websocket(&[("X-Client-Type", "mobile")]);
+    let frames = [phone_register_frame(&id, &desktop.id), json!({"type": "heartbeat"}), call_frame(1)];
     let frame = |frame: &Value| frame_bytes(true, opcode::TEXT, frame.to_string().as_bytes());
     ws.send(frames.iter().flat_map(frame).collect::<Vec<u8>>());
-    assert_eq!(ws.json()["type"], "registered");
-    assert_eq!(ws.json()["type"], "pong");
-    assert_eq!(desktop.asked()["id"], 1);
+    assert_eq!(ws.read_json()["type"], "registered");
+    assert_eq!(ws.read_json()["type"], "pong");
+    assert_eq!(desktop.expect_call()["id"], 1);
 }
 
 #[test]
 fn a_second_register_is_an_invalid_frame_and_changes_nothing() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let [mut desktop, other] = [ann.desktop(), ann.desktop()];
-    desktop.told_status(&other.id, "connected");
-    let mut phone = ann.phone(&desktop.id);
-    let second = register_phone(&phone.id, &other.id);
-    phone.text(second.to_string());
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let [mut desktop, other] = [ann.connect_new_desktop(), ann.connect_new_desktop()];
+    desktop.expect_device_status(&other.id, "connected");
+    let mut phone = ann.connect_new_phone(&desktop.id);
+    let second = phone_register_frame(&phone.id, &other.id);
+    phone.send_text(second.to_string());
     expect_error(&mut phone, "invalidFrame");
-    expect_quiet(&mut phone, &mut desktop);
+    expect_no_pending_frames(&mut phone, &mut desktop);
 }
 
 #[test]
-fn a_closed_socket_is_told_why() {
-    let server = Server::plain();
-    let ann = server.account("ann");
-    let mut first = ann.desktop();
-    let _second = ann.register("desktop", &register(&first.id));
-    assert_eq!(closing(&mut first), (4001, "replaced".to_owned()));
+fn a_replaced_connection_receives_a_close_code_and_reason() {
+    let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut first = ann.connect_new_desktop();
+    let _second = ann.register("desktop", &register_frame(&first.id));
+    assert_eq!(read_close_frame(&mut first), (4001, "replaced".to_owned()));
 }

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-pub use crate::support::scratch;
+pub use crate::support::scratch_path;
 use crate::support::{Frame, Http, KEY, Options, Relay, Response, Ws, opcode, request};
 
 /// An id that no device has.
-pub fn new_id() -> String {
+pub fn new_device_id() -> String {
     Uuid::new_v4().to_string()
 }
 
@@ -27,27 +27,27 @@ impl Server {
     /// Unless told otherwise, a device may register again at once, and updates leave as soon as they are there.
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
-        Self::on(scratch("devices"), "", configure)
+        Self::start_in_directory(scratch_path("devices"), "", configure)
     }
 
     /// Starts a relay on this directory and, unless the URL is empty, on PostgreSQL.
     #[track_caller]
-    pub fn on(directory: PathBuf, database_url: &str, configure: impl FnOnce(&mut Options)) -> Self {
-        let relay = Self::run(&directory, |options| configure(options.env("AEP_DATABASE_URL", database_url)));
+    pub fn start_in_directory(directory: PathBuf, database_url: &str, configure: impl FnOnce(&mut Options)) -> Self {
+        let relay = Self::spawn_relay(&directory, |options| configure(options.env("AEP_DATABASE_URL", database_url)));
         Self { relay, directory, database_url: database_url.to_owned() }
     }
 
     /// Starts a relay with an admin listener that polls for revocations often. Either URL may be empty.
     #[track_caller]
-    pub fn managed(database_url: &str, push_url: &str) -> Self {
-        Self::on(scratch("devices"), database_url, |options| {
+    pub fn start_with_admin_api(database_url: &str, push_url: &str) -> Self {
+        Self::start_in_directory(scratch_path("devices"), database_url, |options| {
             options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", "operator").env("AEP_ADMIN_HOSTS", "relay.test");
             options.env("AEP_DEVICE_LOOK_INTERVAL", 0.1).env("AEP_PUSH_URL", push_url);
         })
     }
 
     #[track_caller]
-    fn run(directory: &Path, configure: impl FnOnce(&mut Options)) -> Relay {
+    fn spawn_relay(directory: &Path, configure: impl FnOnce(&mut Options)) -> Relay {
         Relay::start(|options| {
             options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
             options.env("AEP_DEVICE_REGISTER_INTERVAL", 0.001).env("AEP_DEVICE_FLUSH_INTERVAL", 0.001);
@@ -56,7 +56,7 @@ impl Server {
     }
 
     #[track_caller]
-    pub fn plain() -> Self {
+    pub fn start_default() -> Self {
         Self::start(|_| {})
     }
 
@@ -67,14 +67,14 @@ impl Server {
 
     /// Ends the process without a word and starts another one on the same directory.
     #[track_caller]
-    pub fn crash(&mut self) {
+    pub fn crash_and_restart(&mut self) {
         self.relay.kill();
-        self.relay = Self::run(&self.directory, |_| {});
+        self.relay = Self::spawn_relay(&self.directory, |_| {});
     }
 
     /// What a command of the relay prints, with the same data and beside the running process.
     #[track_caller]
-    pub fn command(&self, arguments: &[&str]) -> String {
+    pub fn run_command(&self, arguments: &[&str]) -> String {
         let mut options = Options::default();
         options.env("AEP_DATA_DIR", self.directory.display()).env("AEP_DATABASE_URL", &self.database_url);
         let output = options.command().args(arguments).output().expect("the binary starts");
@@ -84,14 +84,14 @@ impl Server {
 
     /// A new account, signed in.
     #[track_caller]
-    pub fn account(&self, name: &str) -> Account<'_> {
-        self.command(&["account", "add", name]);
-        self.issue(name, &["token", "issue", name])
+    pub fn create_account(&self, name: &str) -> Account<'_> {
+        self.run_command(&["account", "add", name]);
+        self.issue_credential(name, &["token", "issue", name])
     }
 
     #[track_caller]
-    pub fn issue(&self, name: &str, arguments: &[&str]) -> Account<'_> {
-        let printed = self.command(arguments);
+    pub fn issue_credential(&self, name: &str, arguments: &[&str]) -> Account<'_> {
+        let printed = self.run_command(arguments);
         let mut lines = printed.lines().rev().map(str::to_owned);
         let secret = lines.next().expect("a secret on the last line");
         let id = lines.next().expect("its id above it");
@@ -99,7 +99,7 @@ impl Server {
     }
 
     /// Who has this secret, be it anybody.
-    pub fn bearer(&self, secret: &str) -> Account<'_> {
+    pub fn account_with_secret(&self, secret: &str) -> Account<'_> {
         Account { server: self, name: String::new(), id: String::new(), secret: secret.to_owned() }
     }
 }
@@ -138,19 +138,19 @@ pub struct Account<'a> {
 impl<'a> Account<'a> {
     /// The same account, signed in once more.
     #[track_caller]
-    pub fn again(&self) -> Self {
-        self.server.issue(&self.name, &["token", "issue", &self.name])
+    pub fn with_new_token(&self) -> Self {
+        self.server.issue_credential(&self.name, &["token", "issue", &self.name])
     }
 
     /// The same account by a key.
     #[track_caller]
-    pub fn key(&self, scopes: &str) -> Self {
-        self.server.issue(&self.name, &["key", "issue", &self.name, "--scopes", scopes])
+    pub fn with_new_api_key(&self, scopes: &str) -> Self {
+        self.server.issue_credential(&self.name, &["key", "issue", &self.name, "--scopes", scopes])
     }
 
     /// One request, with a JSON body unless that is null.
     #[track_caller]
-    pub fn ask(&self, method: &str, target: &str, body: &Value) -> Response {
+    pub fn request(&self, method: &str, target: &str, body: &Value) -> Response {
         let authorization = format!("Bearer {}", self.secret);
         let fields = [("Authorization", &*authorization), ("Content-Type", "application/json")];
         let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -159,67 +159,67 @@ impl<'a> Account<'a> {
 
     /// The account's devices as it is told them.
     #[track_caller]
-    pub fn devices(&self) -> Vec<Value> {
-        let listed = self.ask("GET", "/api/devices", &Value::Null);
+    pub fn list_devices(&self) -> Vec<Value> {
+        let listed = self.request("GET", "/api/devices", &Value::Null);
         assert_eq!(listed.status, 200, "{}", listed.text());
         listed.json()["devices"].as_array().expect("devices").clone()
     }
 
     /// One of its devices.
     #[track_caller]
-    pub fn device(&self, id: &str) -> Value {
-        self.devices().into_iter().find(|device| device["id"] == id).expect("a device of that id")
+    pub fn fetch_device(&self, id: &str) -> Value {
+        self.list_devices().into_iter().find(|device| device["id"] == id).expect("a device of that id")
     }
 
     /// Gives a new device its row, and answers its id. The type is `desktop` or `mobile`.
     #[track_caller]
-    pub fn add(&self, device_type: &str) -> String {
-        let id = new_id();
-        let added = self.ask("POST", "/api/devices", &json!({"id": id, "type": device_type, "name": "d"}));
+    pub fn add_device(&self, device_type: &str) -> String {
+        let id = new_device_id();
+        let added = self.request("POST", "/api/devices", &json!({"id": id, "type": device_type, "name": "d"}));
         assert_eq!(added.status, 201, "{}", added.text());
         id
     }
 
     /// An upgraded socket that has not said anything.
     #[track_caller]
-    pub fn socket(&self, fields: &[(&str, &str)]) -> Ws {
+    pub fn open_websocket(&self, fields: &[(&str, &str)]) -> Ws {
         let mut http = Http::connect(self.server);
-        http.send(upgrade(&self.secret, fields));
+        http.send(upgrade_request(&self.secret, fields));
         Ws::accept(http)
     }
 
     /// A socket whose first frame is sent and not answered yet.
     #[track_caller]
-    pub fn says(&self, device_type: &str, first: &Value) -> Ws {
-        let mut ws = self.socket(&[("X-Client-Type", device_type)]);
-        ws.text(first.to_string());
+    pub fn connect_and_send(&self, device_type: &str, first: &Value) -> Ws {
+        let mut ws = self.open_websocket(&[("X-Client-Type", device_type)]);
+        ws.send_text(first.to_string());
         ws
     }
 
     /// Registers a device that has its row with this first frame.
     #[track_caller]
-    pub fn register(&self, device_type: &str, first: &Value) -> Route {
-        let mut ws = self.says(device_type, first);
-        let answer = ws.json();
+    pub fn register(&self, device_type: &str, first: &Value) -> DeviceConnection {
+        let mut ws = self.connect_and_send(device_type, first);
+        let answer = ws.read_json();
         assert!(answer["type"] == "registered" || answer["type"] == "resumed", "{answer}");
-        Route { ws, id: first["deviceId"].as_str().expect("an id").to_ascii_lowercase(), answer }
+        DeviceConnection { ws, id: first["deviceId"].as_str().expect("an id").to_ascii_lowercase(), answer }
     }
 
     /// A new desktop.
     #[track_caller]
-    pub fn desktop(&self) -> Route {
-        self.register("desktop", &register(&self.add("desktop")))
+    pub fn connect_new_desktop(&self) -> DeviceConnection {
+        self.register("desktop", &register_frame(&self.add_device("desktop")))
     }
 
     /// A new phone that asks this desktop.
     #[track_caller]
-    pub fn phone(&self, desktop: &str) -> Route {
-        self.register("mobile", &register_phone(&self.add("mobile"), desktop))
+    pub fn connect_new_phone(&self, desktop: &str) -> DeviceConnection {
+        self.register("mobile", &phone_register_frame(&self.add_device("mobile"), desktop))
     }
 }
 
 /// The upgrade of a device with this bearer.
-pub fn upgrade(secret: &str, fields: &[(&str, &str)]) -> Vec<u8> {
+pub fn upgrade_request(secret: &str, fields: &[(&str, &str)]) -> Vec<u8> {
     let authorization = format!("Bearer {secret}");
     let mut all = vec![
         ("Connection", "Upgrade"),
@@ -233,34 +233,34 @@ pub fn upgrade(secret: &str, fields: &[(&str, &str)]) -> Vec<u8> {
 }
 
 /// The first frame of a device.
-pub fn register(id: &str) -> Value {
+pub fn register_frame(id: &str) -> Value {
     json!({"type": "register", "deviceId": id, "relayProtocolVersion": "1.0"})
 }
 
 /// That of a phone.
-pub fn register_phone(id: &str, desktop: &str) -> Value {
-    with(register(id), "targetDesktopDeviceId", desktop)
+pub fn phone_register_frame(id: &str, desktop: &str) -> Value {
+    with_member(register_frame(id), "targetDesktopDeviceId", desktop)
 }
 
 /// The object with one more member, or another value for it.
-pub fn with(mut object: Value, member: &str, value: impl Into<Value>) -> Value {
+pub fn with_member(mut object: Value, member: &str, value: impl Into<Value>) -> Value {
     object[member] = value.into();
     object
 }
 
 /// A device's open connection.
 #[derive(Debug)]
-pub struct Route {
+pub struct DeviceConnection {
     ws: Ws,
     pub id: String,
     /// With which the relay registered it.
     pub answer: Value,
 }
 
-impl Route {
+impl DeviceConnection {
     /// The first frame with which this device resumes.
-    pub fn resume(&self) -> Value {
-        with(register(&self.id), "resumeToken", self.answer["resumeToken"].clone())
+    pub fn resume_frame(&self) -> Value {
+        with_member(register_frame(&self.id), "resumeToken", self.answer["resumeToken"].clone())
     }
 
     /// Closes from our side, and waits for the relay's end.
@@ -271,28 +271,28 @@ impl Route {
 
     /// Asks the desktop.
     #[track_caller]
-    pub fn ask(&mut self, id: impl Into<Value>) {
-        self.text(call(id).to_string());
+    pub fn send_call(&mut self, id: impl Into<Value>) {
+        self.send_text(call_frame(id).to_string());
     }
 
     /// The next frame is a request; answers it.
     #[track_caller]
-    pub fn asked(&mut self) -> Value {
-        let request = self.json();
+    pub fn expect_call(&mut self) -> Value {
+        let request = self.read_json();
         assert_eq!(request["type"], "rpc.request", "{request}");
         request
     }
 
     /// Answers a request for good.
     #[track_caller]
-    pub fn reply(&mut self, request: &Value, result: impl Into<Value>) {
-        self.text(reply(request, result).to_string());
+    pub fn send_reply(&mut self, request: &Value, result: impl Into<Value>) {
+        self.send_text(reply_frame(request, result).to_string());
     }
 
     /// The next frame is the desktop's reply to that request; answers its result.
     #[track_caller]
-    pub fn replied(&mut self, id: impl Into<Value>) -> Value {
-        let reply = self.json();
+    pub fn expect_reply(&mut self, id: impl Into<Value>) -> Value {
+        let reply = self.read_json();
         let id = id.into();
         let expected = json!({"type": "rpc.response", "id": id, "final": true, "result": reply["result"]});
         assert_eq!(reply, expected);
@@ -301,8 +301,8 @@ impl Route {
 
     /// The next frame is an answer of the relay's own to that request.
     #[track_caller]
-    pub fn refused(&mut self, id: impl Into<Value>, code: i64, retryable: bool) {
-        let answer = self.json();
+    pub fn expect_call_error(&mut self, id: impl Into<Value>, code: i64, retryable: bool) {
+        let answer = self.read_json();
         let message = answer["error"]["message"].as_str().unwrap_or_default();
         assert!(!message.is_empty(), "{answer}");
         let error = json!({"code": code, "message": message, "retryable": retryable});
@@ -310,22 +310,22 @@ impl Route {
     }
 
     #[track_caller]
-    pub fn tell(&mut self, event_type: &str, payload: Value) {
-        self.text(event(event_type, payload).to_string());
+    pub fn send_event(&mut self, event_type: &str, payload: Value) {
+        self.send_text(event_frame(event_type, payload).to_string());
     }
 
     /// The next frame is an event of this type; answers its payload.
     #[track_caller]
-    pub fn told(&mut self, event_type: &str) -> Value {
-        let event = self.json();
+    pub fn expect_event(&mut self, event_type: &str) -> Value {
+        let event = self.read_json();
         assert_eq!((&event["type"], &event["eventType"]), (&json!("event"), &json!(event_type)), "{event}");
         event["payload"].clone()
     }
 
     /// The next frame tells that desktop's presence; answers the reason.
     #[track_caller]
-    pub fn told_status(&mut self, desktop: &str, status: &str) -> Value {
-        let payload = self.told("device-status");
+    pub fn expect_device_status(&mut self, desktop: &str, status: &str) -> Value {
+        let payload = self.expect_event("device-status");
         assert_eq!((&payload["deviceId"], &payload["status"]), (&json!(desktop), &json!(status)), "{payload}");
         assert!(payload["relayInstanceId"].is_string(), "{payload}");
         payload["reason"].clone()
@@ -333,20 +333,20 @@ impl Route {
 
     /// Watches a session.
     #[track_caller]
-    pub fn watch(&mut self, session: &str) {
-        self.tell("chat:timeline-interest", json!({"appSessionId": session, "active": true}));
+    pub fn watch_session(&mut self, session: &str) {
+        self.send_event("chat:timeline-interest", json!({"appSessionId": session, "active": true}));
     }
 
     /// The next frame tells this desktop who is watched; answers the payload.
     #[track_caller]
-    pub fn told_interest(&mut self, session: &str, active: bool) -> Value {
-        let payload = self.told("chat:timeline-interest-updated");
+    pub fn expect_interest_update(&mut self, session: &str, active: bool) -> Value {
+        let payload = self.expect_event("chat:timeline-interest-updated");
         assert_eq!((&payload["appSessionId"], &payload["active"]), (&json!(session), &json!(active)), "{payload}");
         payload
     }
 }
 
-impl Deref for Route {
+impl Deref for DeviceConnection {
     type Target = Ws;
 
     fn deref(&self) -> &Ws {
@@ -354,40 +354,40 @@ impl Deref for Route {
     }
 }
 
-impl DerefMut for Route {
+impl DerefMut for DeviceConnection {
     fn deref_mut(&mut self) -> &mut Ws {
         &mut self.ws
     }
 }
 
-pub fn call(id: impl Into<Value>) -> Value {
+pub fn call_frame(id: impl Into<Value>) -> Value {
     json!({"type": "rpc.request", "id": id.into(), "method": "m", "params": {}})
 }
 
-pub fn reply(request: &Value, result: impl Into<Value>) -> Value {
+pub fn reply_frame(request: &Value, result: impl Into<Value>) -> Value {
     let (id, route, result) = (&request["id"], &request["route"], result.into());
     json!({"type": "rpc.response", "id": id, "route": route, "final": true, "result": result})
 }
 
-pub fn event(event_type: &str, payload: Value) -> Value {
+pub fn event_frame(event_type: &str, payload: Value) -> Value {
     json!({"type": "event", "eventType": event_type, "payload": payload})
 }
 
 /// What was sent before has been routed, and nothing came of it: a call and its reply are all that both hear.
 #[track_caller]
-pub fn expect_quiet(phone: &mut Route, desktop: &mut Route) {
-    let id = new_id();
-    phone.ask(&*id);
-    let request = desktop.asked();
+pub fn expect_no_pending_frames(phone: &mut DeviceConnection, desktop: &mut DeviceConnection) {
+    let id = new_device_id();
+    phone.send_call(&*id);
+    let request = desktop.expect_call();
     assert_eq!(request["id"], *id);
-    desktop.reply(&request, "quiet");
-    assert_eq!(phone.replied(&*id), "quiet");
+    desktop.send_reply(&request, "quiet");
+    assert_eq!(phone.expect_reply(&*id), "quiet");
 }
 
 /// The next frame is an `error` with this code; answers it.
 #[track_caller]
 pub fn expect_error(ws: &mut Ws, code: &str) -> Value {
-    let error = ws.json();
+    let error = ws.read_json();
     assert_eq!((&error["type"], &error["code"]), (&json!("error"), &json!(code)), "{error}");
     assert!(error["message"].as_str().is_some_and(|message| !message.is_empty()), "{error}");
     error
@@ -395,14 +395,14 @@ pub fn expect_error(ws: &mut Ws, code: &str) -> Value {
 
 /// The socket is refused with an `error` of this code, and closed with that one.
 #[track_caller]
-pub fn expect_refused(mut ws: Ws, code: &str, close: u16) {
+pub fn expect_error_and_close(mut ws: Ws, code: &str, close: u16) {
     expect_error(&mut ws, code);
     ws.expect_close(close);
 }
 
 /// Code and reason of the next frame, which is a close.
 #[track_caller]
-pub fn closing(ws: &mut Ws) -> (u16, String) {
+pub fn read_close_frame(ws: &mut Ws) -> (u16, String) {
     let Frame { opcode, payload } = ws.recv();
     assert_eq!(opcode, opcode::CLOSE, "{}", String::from_utf8_lossy(&payload));
     let (code, reason) = payload.split_at(2);

@@ -8,7 +8,7 @@ use aep_relay::limits::TIMER_TICK_MS;
 use crate::harness::{start_with, wait_until};
 
 #[test]
-fn a_deadline_without_a_connection_wakes_an_idle_core_for_itself_alone() {
+fn service_deadline_wakes_an_idle_core_once_and_on_time() {
     const COUNT: usize = 20;
     let mut dues = Arc::default();
     let server = start_with(1, |_, settings| {

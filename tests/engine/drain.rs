@@ -13,7 +13,7 @@ use crate::harness::{Client, Server, start, start_with, wait_until};
 use crate::service::Settings;
 
 #[test]
-fn an_idle_engine_drains_at_once_and_gives_the_port_back() {
+fn idle_engine_drains_at_once_and_releases_the_port() {
     for cores in [1, 2, 4] {
         let mut server = start(cores);
         let address = server.address;
@@ -24,24 +24,24 @@ fn an_idle_engine_drains_at_once_and_gives_the_port_back() {
 }
 
 #[test]
-fn everybody_is_told() {
+fn drain_delivers_accepted_events_and_then_closes_every_client() {
     for cores in [1, 2, 4] {
         let mut server = start(cores);
-        let mut streams: Vec<_> = (0..20).map(|_| server.stream()).collect();
-        let mut sockets: Vec<_> = (0..20).map(|_| server.websocket()).collect();
-        let mut idle = server.client();
+        let mut streams: Vec<_> = (0..20).map(|_| server.open_event_stream()).collect();
+        let mut sockets: Vec<_> = (0..20).map(|_| server.open_websocket()).collect();
+        let mut idle = server.connect();
         idle.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert_eq!(idle.answer().0, 200);
+        assert_eq!(idle.read_response().0, 200);
         for n in 0..50 {
             sockets[0].send_frame(0x81, format!("publish {n}").as_bytes());
         }
-        assert_eq!(sockets[0].frame(), (0x81, b"0".to_vec()));
+        assert_eq!(sockets[0].read_frame(), (0x81, b"0".to_vec()));
         server.stop();
         // What was taken in is delivered, then comes the goodbye.
         for (n, socket) in sockets.iter_mut().enumerate() {
             let mut next = usize::from(n == 0);
             let (code, _) = loop {
-                let (first, payload) = socket.frame();
+                let (first, payload) = socket.read_frame();
                 if first == 0x88 {
                     break (u16::from_be_bytes([payload[0], payload[1]]), payload);
                 }
@@ -54,11 +54,11 @@ fn everybody_is_told() {
         }
         for stream in &mut streams {
             let mut last = None;
-            while let Some(chunk) = stream.chunk() {
+            while let Some(chunk) = stream.read_chunk() {
                 last = Some(chunk);
             }
             assert_eq!(last.as_deref(), Some(": bye\n\n"));
-            stream.end();
+            stream.shutdown_write();
             assert!(stream.read_to_end().is_empty());
         }
         assert!(idle.read_to_end().is_empty());
@@ -68,32 +68,32 @@ fn everybody_is_told() {
 }
 
 #[test]
-fn a_body_in_flight_comes_to_its_end_and_a_new_request_is_refused() {
+fn drain_completes_an_upload_in_flight_and_rejects_a_new_request() {
     let mut server = start_with(2, |limits, _| limits.drain_time = Duration::from_secs(200));
-    let mut upload = server.client();
+    let mut upload = server.connect();
     let head = "POST /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n";
     upload.send(head);
     upload.read_through("\r\n\r\n");
     upload.send("he");
-    let mut late = server.client();
+    let mut late = server.connect();
     late.send("GET /now HT");
     server.wait_until("all are there", |core| core.connections.value(ConnectionKind::Http), |n| n == 2);
     server.wait_until("their bytes too", |core| core.bytes_in.value(), |n| n >= (head.len() + 2 + 11) as u64);
     server.stop();
     wait_until("nobody is let in any more", || TcpStream::connect(server.address).is_err());
     upload.send("llo");
-    assert_eq!(upload.answer(), (200, b"hello".to_vec()));
+    assert_eq!(upload.read_response(), (200, b"hello".to_vec()));
     late.send("TP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(late.answer().0, 503);
+    assert_eq!(late.read_response().0, 503);
     for client in [&mut upload, &mut late] {
-        client.end();
+        client.shutdown_write();
         assert!(client.read_to_end().is_empty());
     }
     assert_eq!(server.join(), Outcome::Drained);
 }
 
 /// A server with work in progress, which is over when its settings say that ingest mail is not kept.
-fn start_at_work(cores: usize, change: impl FnOnce(&mut Limits)) -> (Server, Settings) {
+fn start_with_pending_work(cores: usize, change: impl FnOnce(&mut Limits)) -> (Server, Settings) {
     let mut settings = Settings::default();
     let server = start_with(cores, |limits, changed| {
         change(limits);
@@ -105,77 +105,77 @@ fn start_at_work(cores: usize, change: impl FnOnce(&mut Limits)) -> (Server, Set
 }
 
 /// The port stays open for work in progress, for so many milliseconds.
-fn work_for(limits: &mut Limits, milliseconds: u64) {
+fn set_work_timeout(limits: &mut Limits, milliseconds: u64) {
     limits.devices.on = true;
     limits.devices.drain_time = Duration::from_millis(milliseconds);
 }
 
-fn status_of(server: &Server, path: &str) -> u16 {
-    let mut client = server.client();
+fn fetch_status(server: &Server, path: &str) -> u16 {
+    let mut client = server.connect();
     client.send(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n"));
-    let (status, _) = client.answer();
+    let (status, _) = client.read_response();
     assert!(status == 200 || client.read_to_end().is_empty());
     status
 }
 
 #[test]
-fn what_is_heard_late_is_answered_while_work_is_in_progress_and_all_else_is_refused() {
-    let (mut server, settings) = start_at_work(1, |limits| work_for(limits, 200_000));
-    let mut early = server.websocket();
+fn drain_with_pending_work_serves_only_input_that_the_service_allows() {
+    let (mut server, settings) = start_with_pending_work(1, |limits| set_work_timeout(limits, 200_000));
+    let mut early = server.open_websocket();
     server.stop();
-    wait_until("it drains", || status_of(&server, "/time") == 503);
+    wait_until("it drains", || fetch_status(&server, "/time") == 503);
     early.send_frame(0x81, b"thrown away");
-    assert_eq!(status_of(&server, "/now"), 200);
-    let mut late = late_websocket(&server);
+    assert_eq!(fetch_status(&server, "/now"), 200);
+    let mut late = open_websocket_during_drain(&server);
     late.send_frame(0x81, b"heard");
-    assert_eq!(late.frame(), (0x81, b"heard".to_vec()));
+    assert_eq!(late.read_frame(), (0x81, b"heard".to_vec()));
     settings.keeps_ingest.store(false, Ordering::Relaxed);
     for socket in [&mut early, &mut late] {
-        assert_eq!(socket.frame(), (0x81, b"0 waits".to_vec()));
-        assert_eq!(socket.frame(), (0x88, b"\x03\xe9bye".to_vec()));
+        assert_eq!(socket.read_frame(), (0x81, b"0 waits".to_vec()));
+        assert_eq!(socket.read_frame(), (0x88, b"\x03\xe9bye".to_vec()));
     }
     drop((early, late));
     assert_eq!(server.join(), Outcome::Drained);
 }
 
-fn late_websocket(server: &Server) -> Client {
-    let mut client = server.client();
+fn open_websocket_during_drain(server: &Server) -> Client {
+    let mut client = server.connect();
     client.send("GET /socket/later HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(client.read_through("\r\n\r\n").starts_with("HTTP/1.1 101 "));
     client
 }
 
 #[test]
-fn every_core_hears_late_while_any_is_at_work() {
+fn every_draining_core_serves_allowed_input_while_any_core_has_work() {
     for cores in [2, 4] {
-        let (mut server, settings) = start_at_work(cores, |limits| work_for(limits, 200_000));
+        let (mut server, settings) = start_with_pending_work(cores, |limits| set_work_timeout(limits, 200_000));
         server.stop();
-        wait_until("it drains", || status_of(&server, "/time") == 503);
-        let mut sockets: Vec<_> = (0..20).map(|_| late_websocket(&server)).collect();
+        wait_until("it drains", || fetch_status(&server, "/time") == 503);
+        let mut sockets: Vec<_> = (0..20).map(|_| open_websocket_during_drain(&server)).collect();
         for socket in &mut sockets {
-            assert_eq!(status_of(&server, "/now"), 200);
+            assert_eq!(fetch_status(&server, "/now"), 200);
             socket.send_frame(0x81, b"heard");
-            assert_eq!(socket.frame(), (0x81, b"heard".to_vec()));
+            assert_eq!(socket.read_frame(), (0x81, b"heard".to_vec()));
         }
         settings.keeps_ingest.store(false, Ordering::Relaxed);
-        assert_eq!(sockets[0].frame(), (0x81, b"0 waits".to_vec()));
+        assert_eq!(sockets[0].read_frame(), (0x81, b"0 waits".to_vec()));
         drop(sockets);
         assert_eq!(server.join(), Outcome::Drained);
     }
 }
 
 #[test]
-fn work_has_its_time_and_the_drain_its_own_behind_it() {
-    let (mut server, settings) = start_at_work(2, |limits| {
-        work_for(limits, 300);
+fn drain_timeout_starts_after_the_timeout_for_pending_work() {
+    let (mut server, settings) = start_with_pending_work(2, |limits| {
+        set_work_timeout(limits, 300);
         limits.drain_time = Duration::from_secs(200);
     });
     server.stop();
     wait_until("the port is closed though work is left", || TcpStream::connect(server.address).is_err());
     settings.keeps_ingest.store(false, Ordering::Relaxed);
     assert_eq!(server.join(), Outcome::Drained);
-    let (mut server, _kept) = start_at_work(1, |limits| {
-        work_for(limits, 50);
+    let (mut server, _kept) = start_with_pending_work(1, |limits| {
+        set_work_timeout(limits, 50);
         limits.drain_time = Duration::from_millis(50);
     });
     server.stop();
@@ -183,15 +183,15 @@ fn work_has_its_time_and_the_drain_its_own_behind_it() {
 }
 
 #[test]
-fn time_for_work_is_not_waited_for_without_work() {
+fn drain_without_pending_work_does_not_wait_for_the_work_timeout() {
     for cores in [1, 2, 4] {
         let mut server = start_with(cores, |limits, _| {
-            work_for(limits, 200_000);
+            set_work_timeout(limits, 200_000);
             limits.drain_time = Duration::from_secs(200);
         });
-        let mut idle = server.client();
+        let mut idle = server.connect();
         idle.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert_eq!(idle.answer().0, 200);
+        assert_eq!(idle.read_response().0, 200);
         server.stop();
         // The client's own patience is shorter than any share of these times.
         assert!(idle.read_to_end().is_empty());
@@ -201,27 +201,27 @@ fn time_for_work_is_not_waited_for_without_work() {
 }
 
 #[test]
-fn a_body_that_stands_still_is_refused_long_before_half_time_and_holds_up_nobody() {
+fn drain_rejects_a_stalled_upload_early_and_delays_no_other_client() {
     let mut server = start_with(1, |limits, _| limits.drain_time = Duration::from_secs(100));
-    let mut reader = server.stream();
-    let mut upload = server.client();
+    let mut reader = server.open_event_stream();
+    let mut upload = server.connect();
     upload.send("POST /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n");
     upload.read_through("\r\n\r\n");
     upload.send("he");
     server.stop();
     // The clients' own patience is shorter than half of the drain time.
-    assert_eq!(upload.answer().0, 503);
+    assert_eq!(upload.read_response().0, 503);
     drop(upload);
-    assert_eq!(reader.chunk().as_deref(), Some(": bye\n\n"));
+    assert_eq!(reader.read_chunk().as_deref(), Some(": bye\n\n"));
     drop(reader);
     assert_eq!(server.join(), Outcome::Drained);
 }
 
 #[test]
-fn a_body_that_goes_on_is_waited_for_up_to_half_time() {
+fn drain_waits_for_a_progressing_upload_up_to_half_its_timeout() {
     let mut server = start_with(1, |limits, _| limits.drain_time = Duration::from_secs(10));
     let uploads = [1, 100_000].map(|seconds| {
-        let mut upload = server.client();
+        let mut upload = server.connect();
         let length = seconds * 10;
         upload.send(format!(
             "POST /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n"
@@ -234,11 +234,11 @@ fn a_body_that_goes_on_is_waited_for_up_to_half_time() {
     let statuses = uploads.map(|(mut upload, length)| {
         std::thread::spawn(move || {
             for _ in 0..length {
-                if upload.stream.write_all(b"x").is_err() || upload.has_answer_within(Duration::from_millis(100)) {
+                if upload.stream.write_all(b"x").is_err() || upload.has_response_within(Duration::from_millis(100)) {
                     break;
                 }
             }
-            upload.answer().0
+            upload.read_response().0
         })
     });
     assert_eq!(statuses.map(|status| status.join().unwrap()), [200, 503]);
@@ -246,60 +246,60 @@ fn a_body_that_goes_on_is_waited_for_up_to_half_time() {
 }
 
 #[test]
-fn peers_that_do_not_answer_are_cut_and_the_drain_is_a_good_one() {
+fn drain_disconnects_unresponsive_peers_and_still_succeeds() {
     let mut server = start(2);
-    let _deaf_socket = server.websocket();
-    let _deaf_stream = server.stream();
-    let mut stalled = server.stream();
-    let mut reader = server.stream();
-    let mut publisher = server.client();
+    let _deaf_socket = server.open_websocket();
+    let _deaf_stream = server.open_event_stream();
+    let mut stalled = server.open_event_stream();
+    let mut reader = server.open_event_stream();
+    let mut publisher = server.connect();
     let filler = "x".repeat(1 << 20);
     for _ in 0..12 {
         publisher.publish(&filler);
-        assert!(reader.event().is_some());
+        assert!(reader.read_event().is_some());
     }
-    assert!(stalled.chunk().is_some());
+    assert!(stalled.read_chunk().is_some());
     server.stop();
     assert_eq!(server.join(), Outcome::Drained);
 }
 
 #[test]
-fn the_second_to_answer_the_goodbye_is_on_top_of_the_drain_time() {
+fn close_handshake_wait_does_not_count_against_the_drain_timeout() {
     let mut server = start_with(1, |limits, _| limits.drain_time = Duration::from_millis(100));
-    let _deaf = server.websocket();
-    let mut slow = server.websocket();
+    let _deaf = server.open_websocket();
+    let mut slow = server.open_websocket();
     server.stop();
-    assert_eq!(slow.frame().0, 0x88);
+    assert_eq!(slow.read_frame().0, 0x88);
     slow.send_frame(0x88, b"\x03\xe9");
     assert!(slow.read_to_end().is_empty());
     assert_eq!(server.join(), Outcome::Drained);
 }
 
 #[test]
-fn a_reader_that_goes_on_reading_is_waited_for_up_to_the_drain_time() {
+fn drain_waits_for_a_slow_reader_until_its_timeout() {
     let server = start_with(1, |limits, _| limits.drain_time = Duration::from_secs(2));
-    let slow = server.stream();
-    assert_eq!(drain_with_reader(server, slow), Outcome::TimedOut);
+    let slow = server.open_event_stream();
+    assert_eq!(drain_with_slow_reader(server, slow), Outcome::TimedOut);
 }
 
 #[test]
-fn a_reader_that_slows_nobody_is_waited_for_no_longer_than_others() {
+fn drain_does_not_wait_for_a_slow_reader_exempt_from_backpressure() {
     let server = start_with(1, |limits, settings| {
         limits.drain_time = Duration::from_secs(2);
         settings.rules.slows = false;
     });
-    let slow = server.websocket();
-    assert_eq!(drain_with_reader(server, slow), Outcome::Drained);
+    let slow = server.open_websocket();
+    assert_eq!(drain_with_slow_reader(server, slow), Outcome::Drained);
 }
 
 /// Ends the process while that client has much to read, and reads it slowly.
-fn drain_with_reader(mut server: Server, mut slow: Client) -> Outcome {
-    let mut reader = server.stream();
-    let mut publisher = server.client();
+fn drain_with_slow_reader(mut server: Server, mut slow: Client) -> Outcome {
+    let mut reader = server.open_event_stream();
+    let mut publisher = server.connect();
     let filler = "x".repeat(1 << 20);
     for _ in 0..15 {
         publisher.publish(&filler);
-        assert!(reader.event().is_some());
+        assert!(reader.read_event().is_some());
     }
     drop(reader);
     server.stop();

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use aep_relay::base::listen_address::ListenAddress;
 use aep_relay::engine::service::{CoreId, Mail, Service};
-use aep_relay::engine::{Bound, Engine, EngineConfig, Outcome, Port};
+use aep_relay::engine::{BoundEngine, Engine, EngineConfig, Outcome, Port};
 use aep_relay::limits::Limits;
 use aep_relay::ops::metrics::{CoreMetrics, Metrics};
 
-use crate::service::{Demo, Settings};
+use crate::service::{DemoService, Settings};
 pub use crate::wait::wait_until;
 
 /// No condition that is waited for takes longer than this, on a machine however slow.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Server {
     engine: Option<Engine>,
@@ -34,22 +34,22 @@ pub fn start_with(cores: usize, change: impl FnOnce(&mut Limits, &mut Settings))
     change(&mut limits, &mut settings);
     settings.rules.queue_bytes_max = settings.rules.queue_bytes_max.min(limits.write_queue_bytes_max);
     let cuts = settings.cuts.clone();
-    let server = serve(cores, limits, &Metrics::new(cores), |_| Demo::new(settings.clone()));
-    server.counting(cuts)
+    let server = start_with_service(cores, limits, &Metrics::new(cores), |_| DemoService::new(settings.clone()));
+    server.with_disconnect_counter(cuts)
 }
 
 /// An engine with services of one's own.
-pub fn serve<S: Service + Send + 'static>(
+pub fn start_with_service<S: Service + Send + 'static>(
     cores: usize,
     limits: Limits,
     metrics: &Metrics,
     service: impl FnMut(CoreId) -> S,
 ) -> Server {
-    run(bind(cores, limits, metrics), metrics, service)
+    start_bound_engine(bind(cores, limits, metrics), metrics, service)
 }
 
 /// An engine that has its port and no services.
-pub fn bind<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> Bound<M> {
+pub fn bind<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> BoundEngine<M> {
     Engine::bind(
         EngineConfig { port: Port::At(SocketAddr::from(([127, 0, 0, 1], 0)).into()), cores, limits, is_watched: false },
         metrics,
@@ -58,14 +58,14 @@ pub fn bind<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> Bound<M
 }
 
 /// What a test's engine listens on.
-pub fn of_network(address: &ListenAddress) -> SocketAddr {
+pub fn tcp_address(address: &ListenAddress) -> SocketAddr {
     let ListenAddress::Inet(address) = address else { panic!("{address} is no port") };
     *address
 }
 
 /// Starts the engine. It uses io_uring where that is available, unless `TEST_IO_URING` is `off`.
-pub fn run<S: Service + Send + 'static>(
-    mut bound: Bound<S::Mail>,
+pub fn start_bound_engine<S: Service + Send + 'static>(
+    mut bound: BoundEngine<S::Mail>,
     metrics: &Metrics,
     service: impl FnMut(CoreId) -> S,
 ) -> Server {
@@ -76,24 +76,24 @@ pub fn run<S: Service + Send + 'static>(
         assert!(std::env::var_os("TEST_IO_URING").is_none(), "TEST_IO_URING is on, but: {error}");
     }
     let engine = bound.start(service).unwrap();
-    let address = of_network(engine.address());
+    let address = tcp_address(engine.address());
     Server { address, engine: Some(engine), metrics: metrics.clone(), cuts: Arc::default() }
 }
 
 impl Server {
     /// The same with that count of consumers cut.
-    fn counting(mut self, cuts: Arc<AtomicUsize>) -> Self {
+    fn with_disconnect_counter(mut self, cuts: Arc<AtomicUsize>) -> Self {
         self.cuts = cuts;
         self
     }
 
-    pub fn client(&self) -> Client {
-        Client::to(self.address)
+    pub fn connect(&self) -> Client {
+        Client::connect(self.address)
     }
 
     /// A client whose event stream is open.
-    pub fn stream(&self) -> Client {
-        let mut client = self.client();
+    pub fn open_event_stream(&self) -> Client {
+        let mut client = self.connect();
         client.send("GET /stream HTTP/1.1\r\nHost: x\r\n\r\n");
         client.read_through("\r\n\r\n");
         client.read_through(": open\n\n\r\n");
@@ -101,8 +101,8 @@ impl Server {
     }
 
     /// A client whose WebSocket is open.
-    pub fn websocket(&self) -> Client {
-        let mut client = self.client();
+    pub fn open_websocket(&self) -> Client {
+        let mut client = self.connect();
         client.send(
             "GET /socket HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
              Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n",
@@ -113,24 +113,24 @@ impl Server {
     }
 
     pub fn publish(&self, event: &str) {
-        let mut client = self.client();
+        let mut client = self.connect();
         client.publish(event);
     }
 
     /// Has ingest mail acted on that was kept.
-    pub fn take_ingest(&self) {
-        let mut client = self.client();
+    pub fn release_held_ingest_mail(&self) {
+        let mut client = self.connect();
         client.send("GET /take HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert_eq!(client.answer().0, 200);
+        assert_eq!(client.read_response().0, 200);
     }
 
     /// Consumers that were cut for being too slow, or are being cut.
-    pub fn cuts(&self) -> usize {
+    pub fn disconnect_count(&self) -> usize {
         self.cuts.load(Ordering::Relaxed)
     }
 
     /// Turns of all cores, with the present ones.
-    pub fn turns(&self) -> u64 {
+    pub fn iteration_count(&self) -> u64 {
         self.metrics.sum(|core| core.turns.value())
     }
 
@@ -163,10 +163,10 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn to(address: SocketAddr) -> Self {
+    pub fn connect(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        stream.set_write_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         Self { stream, buffer: Vec::new() }
     }
@@ -181,27 +181,27 @@ impl Client {
 
     pub fn publish(&mut self, event: &str) {
         self.post("/publish", event);
-        let (status, _) = self.answer();
+        let (status, _) = self.read_response();
         assert_eq!(status, 202);
     }
 
-    pub fn end(&mut self) {
+    pub fn shutdown_write(&mut self) {
         self.stream.shutdown(Shutdown::Write).unwrap();
     }
 
     /// One read into the buffer; false at the end of the connection, which must not be a reset.
-    fn fill(&mut self) -> bool {
+    fn fill_buffer(&mut self) -> bool {
         let mut bytes = [0; 64 << 10];
-        let count = crate::wait::uninterrupted(|| self.stream.read(&mut bytes)).unwrap();
+        let count = crate::wait::retry_on_interrupt(|| self.stream.read(&mut bytes)).unwrap();
         self.buffer.extend_from_slice(&bytes[..count]);
         count > 0
     }
 
     /// Whether an answer, or the end, comes within that time.
-    pub fn has_answer_within(&self, time: Duration) -> bool {
+    pub fn has_response_within(&self, time: Duration) -> bool {
         self.stream.set_read_timeout(Some(time)).unwrap();
         let answered = self.stream.peek(&mut [0]).is_ok();
-        self.stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        self.stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         answered
     }
 
@@ -213,14 +213,14 @@ impl Client {
                 let rest = self.buffer.split_off(at + text.len());
                 return String::from_utf8(std::mem::replace(&mut self.buffer, rest)).unwrap();
             }
-            assert!(self.fill(), "ended before {text:?}; got {:?}", String::from_utf8_lossy(&self.buffer));
+            assert!(self.fill_buffer(), "ended before {text:?}; got {:?}", String::from_utf8_lossy(&self.buffer));
         }
     }
 
     #[track_caller]
     pub fn read_exactly(&mut self, count: usize) -> Vec<u8> {
         while self.buffer.len() < count {
-            assert!(self.fill(), "ended after {} of {count} bytes", self.buffer.len());
+            assert!(self.fill_buffer(), "ended after {} of {count} bytes", self.buffer.len());
         }
         let rest = self.buffer.split_off(count);
         std::mem::replace(&mut self.buffer, rest)
@@ -228,7 +228,7 @@ impl Client {
 
     /// An answer with its body, by its length.
     #[track_caller]
-    pub fn answer(&mut self) -> (u16, Vec<u8>) {
+    pub fn read_response(&mut self) -> (u16, Vec<u8>) {
         let head = self.read_through("\r\n\r\n");
         let status = head.strip_prefix("HTTP/1.1 ").unwrap()[..3].parse().unwrap();
         let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "));
@@ -237,13 +237,13 @@ impl Client {
 
     #[track_caller]
     pub fn read_to_end(&mut self) -> Vec<u8> {
-        while self.fill() {}
+        while self.fill_buffer() {}
         std::mem::take(&mut self.buffer)
     }
 
     /// The content of the next chunk of an event stream; none for the last.
     #[track_caller]
-    pub fn chunk(&mut self) -> Option<String> {
+    pub fn read_chunk(&mut self) -> Option<String> {
         let size = self.read_through("\r\n");
         let size = usize::from_str_radix(size.trim_end(), 16).unwrap();
         let mut content = self.read_exactly(size + 2);
@@ -253,9 +253,9 @@ impl Client {
 
     /// The next event of an event stream, heartbeats passed over.
     #[track_caller]
-    pub fn event(&mut self) -> Option<String> {
+    pub fn read_event(&mut self) -> Option<String> {
         loop {
-            let chunk = self.chunk()?;
+            let chunk = self.read_chunk()?;
             if let Some(data) = chunk.strip_prefix("data: ") {
                 return Some(data.trim_end().to_owned());
             }
@@ -269,7 +269,7 @@ impl Client {
 
     /// The next frame of the server: its first byte and payload.
     #[track_caller]
-    pub fn frame(&mut self) -> (u8, Vec<u8>) {
+    pub fn read_frame(&mut self) -> (u8, Vec<u8>) {
         let head = self.read_exactly(2);
         let length = match head[1] {
             126 => u16::from_be_bytes(self.read_exactly(2).try_into().unwrap()) as usize,

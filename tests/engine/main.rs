@@ -9,21 +9,21 @@
     reason = "a test; a panic is its report"
 )]
 
+mod backpressure;
+mod close_notifications;
 mod deadlines;
-mod descriptors;
+mod descriptor_exhaustion;
 mod drain;
-mod endings;
 mod harness;
 mod http;
-mod pacing;
-mod posts;
+mod poster;
 mod service;
+mod service_mistakes;
 mod streams;
 #[path = "../support/subprocess.rs"]
 mod subprocess;
-mod three;
+mod three_protocols;
 mod timers;
-mod traps;
 #[path = "../support/wait.rs"]
 mod wait;
 mod websocket;

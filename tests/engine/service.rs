@@ -8,11 +8,11 @@ use std::time::{Duration, SystemTime};
 
 use aep_relay::base::time::{Deadline, Now};
 use aep_relay::engine::service::{
-    Admits, ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpFault, Lane, LateInput, Liveness, Mail, Message,
-    Post, Pushed, Response, Run, Service, Terms, Undone, Verdict, WebSocketClose, WebSocketRules, WebSocketUpgrade,
-    Work,
+    Admits, ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, Lane, LateInput, Liveness, Mail, Message,
+    Post, Pushed, Response, Run, Service, Terms, UnprocessedBytes, Verdict, WebSocketClose, WebSocketRules,
+    WebSocketUpgrade, Work,
 };
-use aep_relay::limits::{FRAGMENTS_MAX, Room, STANDSTILL_MIN};
+use aep_relay::limits::{FRAGMENTS_MAX, QueueShare, STANDSTILL_MIN};
 use aep_relay::ops::metrics::Endpoint;
 use aep_relay::wire::http1::{RequestHead, StreamFraming};
 use aep_relay::wire::websocket::Handshake;
@@ -25,7 +25,7 @@ const PUBLISH_PACED: u32 = 3;
 pub const STANDSTILL: Duration = STANDSTILL_MIN.saturating_add(Duration::from_secs(1));
 
 /// The interval of open streams once it was changed.
-const HEARTBEAT_CHANGED: Duration = Duration::from_millis(50);
+const CHANGED_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Bounds that tests change.
 #[derive(Debug, Clone)]
@@ -43,27 +43,27 @@ pub struct Settings {
     /// What was due in a turn, and the time of that turn.
     pub dues: Arc<Mutex<Vec<(Deadline, Now)>>>,
     /// What was told of ends, in the order of each core.
-    pub told: Arc<Mutex<Vec<Told>>>,
+    pub told: Arc<Mutex<Vec<CloseNotification>>>,
     /// Ingest mail of the first group is kept, and not acted on until `GET /take`; nor is who is parked read on.
     pub keeps_ingest: Arc<AtomicBool>,
     /// The numbered letters of all cores.
-    pub numbered: Arc<Mutex<Vec<(CoreId, Numbered)>>>,
+    pub numbered: Arc<Mutex<Vec<(CoreId, NumberedMail)>>>,
     /// How long after an overflow the next turn came, milliseconds and one; 0 before.
     pub turn_after_overflow: Arc<AtomicU64>,
 }
 
 /// What a service hears of a connection's end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Told {
+pub struct CloseNotification {
     pub core: CoreId,
     pub conn: ConnId,
-    pub end: End,
+    pub end: CloseStage,
     /// The time of the turn in which it was told.
     pub at: Now,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum CloseStage {
     Closing,
     Gone,
 }
@@ -98,7 +98,7 @@ impl Default for Settings {
 
 /// One core's part. Consumers are told apart by how their messages are framed.
 #[derive(Debug, Default)]
-pub struct Demo {
+pub struct DemoService {
     settings: Settings,
     chunked: Vec<ConnId>,
     until_close: Vec<ConnId>,
@@ -112,7 +112,7 @@ pub struct Demo {
     parked: Vec<ConnId>,
     deadline: Option<Deadline>,
     /// Ingest mail that is kept, and its bytes.
-    kept_mail: Vec<Letter>,
+    kept_mail: Vec<DemoMail>,
     kept_bytes: usize,
     /// Publishers that wait until everything is admitted.
     waiting: VecDeque<(ConnId, Vec<u8>)>,
@@ -125,20 +125,20 @@ pub struct Demo {
 }
 
 #[derive(Debug)]
-pub enum Letter {
+pub enum DemoMail {
     /// To the one core that puts all events in order.
     Admit(Arc<[u8]>),
     /// To every core.
     Deliver(Arc<[u8]>),
     /// Of a thread that is no core.
-    Numbered(Numbered),
+    Numbered(NumberedMail),
     /// What is kept may be acted on.
     Take,
 }
 
 /// A numbered letter, and the lane it was sent in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Numbered {
+pub struct NumberedMail {
     pub ingest: bool,
     pub number: usize,
 }
@@ -146,7 +146,7 @@ pub struct Numbered {
 /// What a numbered letter weighs.
 pub const NUMBERED_BYTES: usize = 100;
 
-impl Mail for Letter {
+impl Mail for DemoMail {
     fn weight(&self) -> usize {
         match self {
             Self::Admit(event) | Self::Deliver(event) => event.len(),
@@ -157,26 +157,26 @@ impl Mail for Letter {
 
     fn group(&self) -> Group {
         match self {
-            Self::Deliver(event) | Self::Admit(event) => group_of(event),
+            Self::Deliver(event) | Self::Admit(event) => group_for_event(event),
             Self::Numbered(_) | Self::Take => Group(0),
         }
     }
 }
 
-impl Letter {
+impl DemoMail {
     const fn is_ingest(&self) -> bool {
-        matches!(self, Self::Admit(_) | Self::Numbered(Numbered { ingest: true, .. }))
+        matches!(self, Self::Admit(_) | Self::Numbered(NumberedMail { ingest: true, .. }))
     }
 }
 
 /// What begins with a 1 is for the other group.
-fn group_of(event: &[u8]) -> Group {
+fn group_for_event(event: &[u8]) -> Group {
     Group(u8::from(event.first() == Some(&b'1')))
 }
 
-type Out<'a> = &'a mut dyn Post<Letter>;
+type Out<'a> = &'a mut dyn Post<DemoMail>;
 
-impl Demo {
+impl DemoService {
     pub fn new(settings: Settings) -> Self {
         let deadline = settings.deadline_interval.map(|interval| Now(0).after(interval));
         Self { settings, deadline, ..Self::default() }
@@ -192,9 +192,9 @@ impl Demo {
         let chunked = run(0, &|framed| StreamFraming::Chunked.encode(framed, &message));
         let until_close = run(1, &|framed| StreamFraming::UntilClose.encode(framed, &message));
         let websocket = out.outbox().write_text_run(Lane(2), event);
-        self.push_all(out, &self.chunked, chunked);
-        self.push_all(out, &self.until_close, until_close);
-        self.push_all(out, &self.websockets, websocket);
+        self.push_to_consumers(out, &self.chunked, chunked);
+        self.push_to_consumers(out, &self.until_close, until_close);
+        self.push_to_consumers(out, &self.websockets, websocket);
     }
 
     fn upgrade(&mut self, conn: ConnId, accept: [u8; 28]) -> WebSocketUpgrade {
@@ -205,15 +205,15 @@ impl Demo {
         WebSocketUpgrade { group: Group(0), accept, rules: Arc::new(rules) }
     }
 
-    fn push_all(&self, out: Out<'_>, consumers: &[ConnId], run: Run) {
+    fn push_to_consumers(&self, out: Out<'_>, consumers: &[ConnId], run: Run) {
         for &conn in consumers {
-            if out.outbox().push_run(conn, run, Room::Whole, 1) == Pushed::Full {
-                self.cut(out, conn);
+            if out.outbox().push_run(conn, run, QueueShare::Whole, 1) == Pushed::Full {
+                self.disconnect_slow_consumer(out, conn);
             }
         }
     }
 
-    fn cut(&self, out: Out<'_>, conn: ConnId) {
+    fn disconnect_slow_consumer(&self, out: Out<'_>, conn: ConnId) {
         let mut last = Vec::new();
         encode_text(&mut last, b"too slow");
         out.outbox().cut(conn, &last, WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
@@ -221,41 +221,46 @@ impl Demo {
     }
 }
 
-impl Demo {
-    fn act_on(&mut self, out: Out<'_>, mail: Letter) {
+impl DemoService {
+    fn handle_mail(&mut self, out: Out<'_>, mail: DemoMail) {
         match mail {
-            Letter::Take => {}
-            Letter::Numbered(letter) => self.settings.numbered.lock().unwrap().push((out.out().core(), letter)),
-            Letter::Admit(event) => {
+            DemoMail::Take => {}
+            DemoMail::Numbered(letter) => self.settings.numbered.lock().unwrap().push((out.out().core(), letter)),
+            DemoMail::Admit(event) => {
                 for core in (0..out.out().cores()).map(|core| CoreId(core as u16)) {
-                    out.mail_fanout(core, Letter::Deliver(event.clone()));
+                    out.mail_fanout(core, DemoMail::Deliver(event.clone()));
                 }
             }
-            Letter::Deliver(event) => {
+            DemoMail::Deliver(event) => {
                 self.deliver(out, &event);
                 self.settings.delivered.fetch_add(1, Ordering::Relaxed);
             }
         }
     }
 
-    fn tell(&self, out: Out<'_>, conn: ConnId, end: End) {
-        self.settings.told.lock().unwrap().push(Told { core: out.out().core(), conn, end, at: out.out().now() });
+    fn record_close(&self, out: Out<'_>, conn: ConnId, end: CloseStage) {
+        self.settings.told.lock().unwrap().push(CloseNotification {
+            core: out.out().core(),
+            conn,
+            end,
+            at: out.out().now(),
+        });
     }
 }
 
 /// Sends an event to the one core that puts all in order. Who publishes waits for its answer, so the room needs no
 /// look.
-fn admit(out: Out<'_>, event: &[u8]) {
-    let _room = out.ingest_room(CoreId(0), group_of(event));
-    out.mail_ingest(CoreId(0), Letter::Admit(event.into()));
+fn send_to_ordering_core(out: Out<'_>, event: &[u8]) {
+    let _room = out.ingest_room(CoreId(0), group_for_event(event));
+    out.mail_ingest(CoreId(0), DemoMail::Admit(event.into()));
 }
 
-pub fn response(status: u16, body: impl Into<Cow<'static, [u8]>>) -> Response {
+pub fn text_response(status: u16, body: impl Into<Cow<'static, [u8]>>) -> Response {
     Response { status, fields: vec![("Content-Type", "text/plain".into())], body: body.into(), close: false }
 }
 
-impl Service for Demo {
-    type Mail = Letter;
+impl Service for DemoService {
+    type Mail = DemoMail;
 
     fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms {
         let origin = head.and_then(|head| head.field("origin")).unwrap_or_default();
@@ -265,8 +270,8 @@ impl Service for Demo {
 
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
         match (head.method, head.target) {
-            ("GET" | "HEAD", "/now") => Verdict::Respond(response(200, b"now".as_slice())),
-            ("POST", "/refused") => Verdict::Respond(response(403, b"no".as_slice())),
+            ("GET" | "HEAD", "/now") => Verdict::Respond(text_response(200, b"now".as_slice())),
+            ("POST", "/refused") => Verdict::Respond(text_response(403, b"no".as_slice())),
             ("POST", "/echo") => Verdict::ReadBody { tag: ECHO, bytes_max: self.settings.body_bytes_max },
             ("POST", "/publish") => Verdict::ReadBody { tag: PUBLISH, bytes_max: self.settings.body_bytes_max },
             ("POST", "/publish/paced") => {
@@ -274,23 +279,23 @@ impl Service for Demo {
             }
             ("GET", "/time") => {
                 let since = out.out().time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-                Verdict::Respond(response(200, since.as_nanos().to_string().into_bytes()))
+                Verdict::Respond(text_response(200, since.as_nanos().to_string().into_bytes()))
             }
-            ("POST", "/created") => Verdict::Respond(response(201, b"".as_slice())),
-            ("POST", "/conflict") => Verdict::Respond(response(409, b"".as_slice())),
-            ("POST", "/gone") => Verdict::Respond(response(410, b"".as_slice())),
+            ("POST", "/created") => Verdict::Respond(text_response(201, b"".as_slice())),
+            ("POST", "/conflict") => Verdict::Respond(text_response(409, b"".as_slice())),
+            ("POST", "/gone") => Verdict::Respond(text_response(410, b"".as_slice())),
             ("GET", "/take") => {
                 self.settings.keeps_ingest.store(false, Ordering::Relaxed);
                 for core in (0..out.out().cores()).map(|core| CoreId(core as u16)) {
-                    out.mail_fanout(core, Letter::Take);
+                    out.mail_fanout(core, DemoMail::Take);
                 }
-                Verdict::Respond(response(200, b"".as_slice()))
+                Verdict::Respond(text_response(200, b"".as_slice()))
             }
             ("GET", "/heartbeat") => {
                 for &conn in self.chunked.iter().chain(&self.until_close) {
-                    out.outbox().set_heartbeat(conn, HEARTBEAT_CHANGED);
+                    out.outbox().set_heartbeat(conn, CHANGED_HEARTBEAT_INTERVAL);
                 }
-                Verdict::Respond(response(200, b"".as_slice()))
+                Verdict::Respond(text_response(200, b"".as_slice()))
             }
             ("GET", "/later") => {
                 self.later.push(conn);
@@ -298,19 +303,19 @@ impl Service for Demo {
             }
             ("GET", "/early") => {
                 let pushed = out.outbox().push(conn, b"before there is a stream", 0);
-                Verdict::Respond(response(200, format!("{pushed:?}").into_bytes()))
+                Verdict::Respond(text_response(200, format!("{pushed:?}").into_bytes()))
             }
             ("GET", "/forgotten") => Verdict::Later,
             ("GET", "/admits") => {
                 let admits: Vec<Admits> = (0..2).map(|group| out.out().admits(Group(group))).collect();
-                Verdict::Respond(response(200, format!("{admits:?}").into_bytes()))
+                Verdict::Respond(text_response(200, format!("{admits:?}").into_bytes()))
             }
             ("GET", "/late/ingest" | "/late/fanout") => {
                 self.late = Some(head.target == "/late/ingest");
-                Verdict::Respond(response(200, b"".as_slice()))
+                Verdict::Respond(text_response(200, b"".as_slice()))
             }
             ("GET", "/unasked") => {
-                out.mail_ingest(CoreId(0), Letter::Admit(b"0".as_slice().into()));
+                out.mail_ingest(CoreId(0), DemoMail::Admit(b"0".as_slice().into()));
                 Verdict::Later
             }
             ("GET", "/stream" | "/stream?1") => {
@@ -322,15 +327,15 @@ impl Service for Demo {
                     heartbeat_interval: self.settings.heartbeat_interval,
                 };
                 out.outbox().open_event_stream(conn, open);
-                match StreamFraming::of(head.version) {
+                match StreamFraming::for_version(head.version) {
                     StreamFraming::Chunked => self.chunked.push(conn),
                     StreamFraming::UntilClose => self.until_close.push(conn),
                 }
                 Verdict::Later
             }
-            ("GET", "/socket") => match Handshake::of(head) {
+            ("GET", "/socket") => match Handshake::from_request(head) {
                 Handshake::Accept(accept) => Verdict::Upgrade(self.upgrade(conn, accept)),
-                _ => Verdict::Respond(response(426, b"".as_slice())),
+                _ => Verdict::Respond(text_response(426, b"".as_slice())),
             },
             // Without a look at the head.
             ("GET", "/socket/unchecked") => Verdict::Upgrade(self.upgrade(conn, [b'x'; 28])),
@@ -340,7 +345,7 @@ impl Service for Demo {
                 self.heard_late.push(conn);
                 Verdict::Later
             }
-            _ => Verdict::Respond(response(404, b"".as_slice())),
+            _ => Verdict::Respond(text_response(404, b"".as_slice())),
         }
     }
 
@@ -352,25 +357,25 @@ impl Service for Demo {
         if tag == PUBLISH_PACED {
             self.waiting.push_back((conn, body));
         } else if tag == PUBLISH {
-            admit(out, &body);
-            out.outbox().respond(conn, response(202, b"".as_slice()));
+            send_to_ordering_core(out, &body);
+            out.outbox().respond(conn, text_response(202, b"".as_slice()));
         } else {
-            out.outbox().respond(conn, response(200, body));
+            out.outbox().respond(conn, text_response(200, body));
         }
     }
 
-    fn refusal(&self, fault: HttpFault, conn: Option<ConnId>) -> Response {
+    fn refusal(&self, fault: HttpError, conn: Option<ConnId>) -> Response {
         let status = match fault {
-            HttpFault::Malformed(_) => 400,
-            HttpFault::Version => 505,
-            HttpFault::UriTooLong => 414,
-            HttpFault::HeadTooLarge | HttpFault::TooManyFields => 431,
-            HttpFault::Expectation => 417,
-            HttpFault::BodyTooLarge(_) => 413,
-            HttpFault::Timeout => 408,
-            HttpFault::Busy | HttpFault::NoRoom | HttpFault::Draining => 503,
+            HttpError::Malformed(_) => 400,
+            HttpError::Version => 505,
+            HttpError::UriTooLong => 414,
+            HttpError::HeadTooLarge | HttpError::TooManyFields => 431,
+            HttpError::Expectation => 417,
+            HttpError::BodyTooLarge(_) => 413,
+            HttpError::Timeout => 408,
+            HttpError::Busy | HttpError::NoRoom | HttpError::Draining => 503,
         };
-        response(status, format!("{fault:?} {}", conn.is_some()).into_bytes())
+        text_response(status, format!("{fault:?} {}", conn.is_some()).into_bytes())
     }
 
     fn on_message(&mut self, out: Out<'_>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -379,7 +384,7 @@ impl Service for Demo {
             return Flow::Continue;
         };
         if let Some(event) = text.strip_prefix(b"publish ") {
-            admit(out, event);
+            send_to_ordering_core(out, event);
             return Flow::Continue;
         }
         if &*text == b"conflict" {
@@ -394,7 +399,7 @@ impl Service for Demo {
             return Flow::Continue;
         }
         if &*text == b"use what was kept" {
-            let pushed = self.kept.take().map(|run| out.outbox().push_run(conn, run, Room::Whole, 0));
+            let pushed = self.kept.take().map(|run| out.outbox().push_run(conn, run, QueueShare::Whole, 0));
             out.outbox().push_text(conn, format!("{pushed:?}").as_bytes(), 0);
         } else {
             out.outbox().push_text(conn, &text, 0);
@@ -417,44 +422,44 @@ impl Service for Demo {
 
     fn on_overflow(&mut self, out: Out<'_>, conn: ConnId) {
         self.overflow_at.get_or_insert(out.out().now());
-        self.cut(out, conn);
+        self.disconnect_slow_consumer(out, conn);
     }
 
     fn on_alarm(&mut self, _out: Out<'_>, _conn: ConnId) {}
 
-    fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: Letter) {
-        assert_eq!(from == CoreId::OUTSIDE, matches!(mail, Letter::Numbered(_)));
+    fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: DemoMail) {
+        assert_eq!(from == CoreId::OUTSIDE, matches!(mail, DemoMail::Numbered(_)));
         let keeps = self.settings.keeps_ingest.load(Ordering::Relaxed) || !self.kept_mail.is_empty();
         if keeps && mail.is_ingest() && mail.group() == Group(0) {
             self.kept_bytes += mail.weight();
             self.kept_mail.push(mail);
-            out.outbox().tell_undone(Group(0), Undone { ingest: self.kept_bytes, fanout: 0 });
+            out.outbox().tell_undone(Group(0), UnprocessedBytes { ingest: self.kept_bytes, fanout: 0 });
         } else {
-            self.act_on(out, mail);
+            self.handle_mail(out, mail);
         }
     }
 
     fn on_turn(&mut self, out: Out<'_>) -> Work {
         if !self.settings.keeps_ingest.load(Ordering::Relaxed) && !self.kept_mail.is_empty() {
-            std::mem::take(&mut self.kept_mail).into_iter().for_each(|mail| self.act_on(out, mail));
+            std::mem::take(&mut self.kept_mail).into_iter().for_each(|mail| self.handle_mail(out, mail));
             self.kept_bytes = 0;
-            out.outbox().tell_undone(Group(0), Undone::default());
+            out.outbox().tell_undone(Group(0), UnprocessedBytes::default());
         }
         while let Some((conn, event)) = self.waiting.pop_front() {
-            let group = group_of(&event);
+            let group = group_for_event(&event);
             if out.ingest_room(CoreId(0), group).min(out.out().admits(group)) != Admits::Everything {
                 self.waiting.push_front((conn, event));
                 break;
             }
-            admit(out, &event);
+            send_to_ordering_core(out, &event);
             out.outbox().admitted(group, event.len());
-            out.outbox().respond(conn, response(202, b"".as_slice()));
+            out.outbox().respond(conn, text_response(202, b"".as_slice()));
         }
         if let Some(overflow_at) = self.overflow_at.take() {
             self.settings.turn_after_overflow.store(1 + out.out().now().0 - overflow_at.0, Ordering::Relaxed);
         }
         for conn in self.later.drain(..) {
-            out.outbox().respond(conn, response(200, b"later".as_slice()));
+            out.outbox().respond(conn, text_response(200, b"later".as_slice()));
         }
         for (conn, upgrade) in self.upgrades.drain(..) {
             out.outbox().upgrade(conn, upgrade);
@@ -476,11 +481,11 @@ impl Service for Demo {
 
     fn on_closing(&mut self, out: Out<'_>, conn: ConnId) {
         assert_eq!(out.outbox().push_always(conn, b"", 0), Pushed::Gone);
-        self.tell(out, conn, End::Closing);
+        self.record_close(out, conn, CloseStage::Closing);
     }
 
     fn on_gone(&mut self, out: Out<'_>, conn: ConnId, _ending: Ending) {
-        self.tell(out, conn, End::Gone);
+        self.record_close(out, conn, CloseStage::Gone);
         for list in [&mut self.chunked, &mut self.until_close, &mut self.websockets, &mut self.later, &mut self.parked]
         {
             list.retain(|&other| other != conn);
@@ -502,8 +507,8 @@ impl Service for Demo {
 
     fn on_goodbye(&mut self, out: Out<'_>) -> Work {
         match self.late {
-            Some(true) => admit(out, b"late"),
-            Some(false) => out.mail_fanout(CoreId(0), Letter::Deliver(b"late".as_slice().into())),
+            Some(true) => send_to_ordering_core(out, b"late"),
+            Some(false) => out.mail_fanout(CoreId(0), DemoMail::Deliver(b"late".as_slice().into())),
             None => {}
         }
         for &conn in self.chunked.iter().chain(&self.until_close) {

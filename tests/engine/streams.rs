@@ -10,23 +10,23 @@ use crate::harness::{Client, start, start_with};
 fn every_reader_gets_every_event_in_order() {
     for cores in [1, 2, 4] {
         let server = start(cores);
-        let mut readers: Vec<Client> = (0..100).map(|_| server.stream()).collect();
-        let mut publisher = server.client();
+        let mut readers: Vec<Client> = (0..100).map(|_| server.open_event_stream()).collect();
+        let mut publisher = server.connect();
         for n in 0..200 {
             publisher.publish(&format!("event {n}"));
         }
         for reader in &mut readers {
             for n in 0..200 {
-                assert_eq!(reader.event(), Some(format!("event {n}")), "{cores} cores");
+                assert_eq!(reader.read_event(), Some(format!("event {n}")), "{cores} cores");
             }
         }
     }
 }
 
 #[test]
-fn a_stream_for_old_clients_ends_with_the_connection() {
+fn http_1_0_stream_is_unchunked_and_ends_with_the_connection() {
     let mut server = start(1);
-    let mut client = server.client();
+    let mut client = server.connect();
     client.send("GET /stream HTTP/1.0\r\n\r\n");
     let head = client.read_through(": open\n\n");
     assert!(!head.contains("Transfer-Encoding"), "{head}");
@@ -39,7 +39,7 @@ fn a_stream_for_old_clients_ends_with_the_connection() {
 }
 
 #[test]
-fn silence_brings_heartbeats() {
+fn idle_stream_gets_heartbeats() {
     let server = start_with(1, |limits, settings| {
         settings.heartbeat_interval = Duration::from_millis(100);
         // Limits of requests are none of a stream's.
@@ -47,41 +47,41 @@ fn silence_brings_heartbeats() {
         limits.keep_alive_time = Duration::from_millis(150);
         limits.body_time = Duration::from_millis(150);
     });
-    let mut reader = server.stream();
+    let mut reader = server.open_event_stream();
     for _ in 0..6 {
-        assert_eq!(reader.chunk().as_deref(), Some(": ping\n\n"));
+        assert_eq!(reader.read_chunk().as_deref(), Some(": ping\n\n"));
     }
     server.publish("still there");
-    assert_eq!(reader.event().as_deref(), Some("still there"));
+    assert_eq!(reader.read_event().as_deref(), Some("still there"));
 }
 
 #[test]
-fn an_open_stream_gets_another_heartbeat() {
+fn heartbeat_interval_of_an_open_stream_can_be_changed() {
     let server = start_with(1, |_, settings| settings.heartbeat_interval = Duration::from_secs(3600));
-    let mut reader = server.stream();
-    let mut client = server.client();
+    let mut reader = server.open_event_stream();
+    let mut client = server.connect();
     client.send("GET /heartbeat HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(client.answer().0, 200);
+    assert_eq!(client.read_response().0, 200);
     for _ in 0..4 {
-        assert_eq!(reader.chunk().as_deref(), Some(": ping\n\n"));
+        assert_eq!(reader.read_chunk().as_deref(), Some(": ping\n\n"));
     }
 }
 
 #[test]
-fn a_reader_that_shuts_its_side_is_served_on_and_one_that_leaves_is_gone() {
+fn half_closed_reader_is_still_served_and_closed_reader_is_removed() {
     let server = start(2);
-    let mut one = server.stream();
-    let two = server.stream();
+    let mut one = server.open_event_stream();
+    let two = server.open_event_stream();
     let streams = |n: u64| {
         server.wait_until("streams", |core| core.connections.value(ConnectionKind::EventStream), move |v| v == n);
     };
     streams(2);
     drop(two);
     streams(1);
-    one.end();
-    assert_eq!(one.chunk().as_deref(), Some(": ping\n\n"), "asked whether it still reads");
+    one.shutdown_write();
+    assert_eq!(one.read_chunk().as_deref(), Some(": ping\n\n"), "asked whether it still reads");
     server.publish("it does");
-    assert_eq!(one.event().as_deref(), Some("it does"));
+    assert_eq!(one.read_event().as_deref(), Some("it does"));
     drop(one);
     // Its leaving has nothing left to say; the next delivery finds out.
     server.publish("it did");
@@ -89,7 +89,7 @@ fn a_reader_that_shuts_its_side_is_served_on_and_one_that_leaves_is_gone() {
 }
 
 /// The content of whole chunks; panics if there is a broken one, or no last.
-fn chunks(mut bytes: &[u8]) -> Vec<&[u8]> {
+fn parse_chunks(mut bytes: &[u8]) -> Vec<&[u8]> {
     let mut chunks = Vec::new();
     loop {
         let line = memchr::memmem::find(bytes, b"\r\n").expect("a size line");
@@ -106,19 +106,19 @@ fn chunks(mut bytes: &[u8]) -> Vec<&[u8]> {
 }
 
 #[test]
-fn a_reader_that_stops_is_cut_between_messages_and_delays_nobody() {
+fn stalled_reader_is_disconnected_between_messages_and_delays_no_other() {
     let server = start_with(2, |limits, _| {
         limits.write_queue_bytes_max = 2 << 20;
         limits.delivery_bytes_max = 1 << 20;
     });
-    let mut stalled = server.stream();
-    let mut reader = server.stream();
-    let mut publisher = server.client();
+    let mut stalled = server.open_event_stream();
+    let mut reader = server.open_event_stream();
+    let mut publisher = server.connect();
     let filler = "x".repeat(50_000);
     let mut sent = 0;
-    while server.cuts() == 0 {
+    while server.disconnect_count() == 0 {
         publisher.publish(&format!("{sent} {filler}"));
-        assert_eq!(reader.event(), Some(format!("{sent} {filler}")));
+        assert_eq!(reader.read_event(), Some(format!("{sent} {filler}")));
         sent += 1;
     }
     server.wait_until("it is given up", |core| core.endings.value(Ending::SlowConsumer), |n| n == 1);
@@ -141,25 +141,25 @@ fn a_reader_that_stops_is_cut_between_messages_and_delays_nobody() {
 }
 
 #[test]
-fn a_slow_reader_that_comes_back_in_time_gets_a_whole_end() {
+fn slow_reader_that_resumes_in_time_gets_the_complete_stream() {
     const EVENTS: usize = 18;
     let server = start_with(1, |limits, _| {
         limits.write_queue_bytes_max = 1 << 20;
         limits.delivery_bytes_max = 512 << 10;
     });
-    let mut slow = server.stream();
-    let mut publisher = server.client();
+    let mut slow = server.open_event_stream();
+    let mut publisher = server.connect();
     let filler = "x".repeat(50_000);
-    let mut other = server.stream();
+    let mut other = server.open_event_stream();
     // More than the delivery blocks hold, less than the queue: nothing of it depends on how fast anybody reads.
     for n in 0..EVENTS {
         publisher.publish(&format!("{n} {filler}"));
-        assert_eq!(other.event(), Some(format!("{n} {filler}")));
+        assert_eq!(other.read_event(), Some(format!("{n} {filler}")));
     }
     let reader = std::thread::spawn(move || slow.read_to_end());
     drop(server);
     let bytes = reader.join().unwrap();
-    let chunks = chunks(&bytes);
+    let chunks = parse_chunks(&bytes);
     assert_eq!(chunks.len(), EVENTS + 1);
     for (n, chunk) in chunks.iter().take(EVENTS).enumerate() {
         assert!(chunk.starts_with(format!("data: {n} ").as_bytes()));
@@ -168,22 +168,22 @@ fn a_slow_reader_that_comes_back_in_time_gets_a_whole_end() {
 }
 
 #[test]
-fn backlogs_over_their_budget_lose_the_largest() {
+fn backlogs_over_the_budget_disconnect_a_stalled_consumer_but_not_a_reading_one() {
     let server = start_with(2, |limits, _| {
         limits.delivery_bytes_max = 256 << 10;
         limits.backlog_bytes_max = 4 << 20;
         limits.write_queue_bytes_max = 1 << 30;
     });
-    let _stalled: Vec<Client> = (0..4).map(|_| server.stream()).collect();
-    let mut reader = server.stream();
-    let mut publisher = server.client();
+    let _stalled: Vec<Client> = (0..4).map(|_| server.open_event_stream()).collect();
+    let mut reader = server.open_event_stream();
+    let mut publisher = server.connect();
     let filler = "x".repeat(100_000);
     let mut sent = 0;
-    while server.cuts() == 0 {
+    while server.disconnect_count() == 0 {
         publisher.publish(&format!("{sent} {filler}"));
-        assert_eq!(reader.event(), Some(format!("{sent} {filler}")));
+        assert_eq!(reader.read_event(), Some(format!("{sent} {filler}")));
         sent += 1;
     }
     publisher.publish("last");
-    assert_eq!(reader.event().as_deref(), Some("last"));
+    assert_eq!(reader.read_event().as_deref(), Some("last"));
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use aep_relay::base::time::Deadline;
 use aep_relay::engine::service::{
-    ConnId, CoreId, Ending, Flow, HttpFault, LateInput, Message, Post, Response, Service, Terms, Verdict, Work,
+    ConnId, CoreId, Ending, Flow, HttpError, LateInput, Message, Post, Response, Service, Terms, Verdict, Work,
 };
 use aep_relay::gateway::NoMail;
 use aep_relay::limits::Limits;
 use aep_relay::ops::metrics::{Endpoint, Metrics};
 use aep_relay::wire::http1::RequestHead;
 
-use crate::harness::{serve, wait_until};
-use crate::service::response;
+use crate::harness::{start_with_service, wait_until};
+use crate::service::text_response;
 
 const CLIENTS: usize = 200;
 
@@ -42,7 +42,7 @@ impl Service for SameDeadline {
 
     fn on_alarm(&mut self, out: Out<'_>, conn: ConnId) {
         self.fired += 1;
-        out.outbox().respond(conn, response(200, b"".as_slice()));
+        out.outbox().respond(conn, text_response(200, b"".as_slice()));
     }
 
     fn on_turn(&mut self, _: Out<'_>) -> Work {
@@ -54,8 +54,8 @@ impl Service for SameDeadline {
         Terms { fields: Vec::new(), endpoint: Endpoint::Other }
     }
 
-    fn refusal(&self, _: HttpFault, _: Option<ConnId>) -> Response {
-        response(400, b"".as_slice())
+    fn refusal(&self, _: HttpError, _: Option<ConnId>) -> Response {
+        text_response(400, b"".as_slice())
     }
 
     fn answers_guests(&self, _: &RequestHead<'_>) -> bool {
@@ -95,8 +95,8 @@ impl Service for SameDeadline {
 fn at_most_64_timers_fire_in_one_iteration() {
     let bursts = Arc::<Mutex<Vec<usize>>>::default();
     let service = |_| SameDeadline { bursts: Arc::clone(&bursts), ..SameDeadline::default() };
-    let server = serve(1, Limits::default(), &Metrics::new(1), service);
-    let mut clients: Vec<_> = (0..CLIENTS).map(|_| server.client()).collect();
+    let server = start_with_service(1, Limits::default(), &Metrics::new(1), service);
+    let mut clients: Vec<_> = (0..CLIENTS).map(|_| server.connect()).collect();
     clients.iter_mut().for_each(|client| client.send("GET / HTTP/1.1\r\nHost: test\r\n\r\n"));
     wait_until("all timers have fired", || bursts.lock().unwrap().iter().sum::<usize>() == CLIENTS);
     assert_eq!(bursts.lock().unwrap().iter().max(), Some(&64));

@@ -15,9 +15,9 @@ const PING: u8 = 0x89;
 const PONG: u8 = 0x8a;
 
 #[test]
-fn messages_come_back_in_order_however_they_are_cut() {
+fn messages_are_echoed_in_order_however_they_are_split() {
     let server = start(1);
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     let long = vec![b'y'; 200_000];
     let mut bytes = client_frame(TEXT, b"one");
     bytes.extend(client_frame(0x01, b"tw"));
@@ -27,32 +27,32 @@ fn messages_come_back_in_order_however_they_are_cut() {
     for piece in bytes.chunks(7000) {
         client.send(piece);
     }
-    assert_eq!(client.frame(), (TEXT, b"one".to_vec()));
-    assert_eq!(client.frame(), (PONG, b"?".to_vec()));
-    assert_eq!(client.frame(), (TEXT, b"two".to_vec()));
-    assert_eq!(client.frame(), (TEXT, long));
+    assert_eq!(client.read_frame(), (TEXT, b"one".to_vec()));
+    assert_eq!(client.read_frame(), (PONG, b"?".to_vec()));
+    assert_eq!(client.read_frame(), (TEXT, b"two".to_vec()));
+    assert_eq!(client.read_frame(), (TEXT, long));
 }
 
 #[test]
-fn a_text_of_any_length_is_one_frame() {
+fn text_of_any_length_is_sent_as_one_frame() {
     let server = start(1);
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     for length in [0, 1, 125, 126, 65_535, 65_536, 131_072, 3 << 20] {
         let text = vec![b'x'; length];
         client.send_frame(TEXT, &text);
-        assert!(client.frame() == (TEXT, text), "{length} bytes");
+        assert!(client.read_frame() == (TEXT, text), "{length} bytes");
     }
 }
 
 /// They wait in the memory they were written to, which is handed over to who is to read them.
 #[test]
-fn large_texts_reach_a_peer_that_was_far_behind_as_they_were() {
+fn large_texts_reach_a_lagging_peer_unchanged() {
     const BYTES: usize = 4 << 20;
     let server = start_with(1, |limits, _| {
         limits.write_queue_bytes_max = 64 << 20;
         limits.delivery_bytes_max = 1 << 20;
     });
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     let texts = [b'a', b'b', b'c', b'd', b'e'].map(|letter| vec![letter; BYTES]);
     for text in &texts {
         client.send_frame(TEXT, b"small");
@@ -60,44 +60,44 @@ fn large_texts_reach_a_peer_that_was_far_behind_as_they_were() {
     }
     server.wait_until("it is far behind", |core| core.backlog_bytes.value(), |bytes| bytes > 2 * BYTES as u64);
     for text in texts {
-        assert_eq!(client.frame(), (TEXT, b"small".to_vec()));
-        assert!(client.frame() == (TEXT, text));
+        assert_eq!(client.read_frame(), (TEXT, b"small".to_vec()));
+        assert!(client.read_frame() == (TEXT, text));
     }
 }
 
 #[test]
-fn frames_behind_the_head_are_the_first_input_though_the_upgrade_is_decided_later() {
+fn frames_sent_with_the_upgrade_request_are_processed_even_if_it_is_deferred() {
     for path in ["/socket/unchecked", "/socket/later"] {
         let server = start(1);
-        let mut client = server.client();
+        let mut client = server.connect();
         let head = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").into_bytes();
         client.send([head, client_frame(TEXT, b"one"), client_frame(TEXT, b"park"), vec![TEXT]].concat());
         assert!(client.read_through("\r\n\r\n").starts_with("HTTP/1.1 101 "), "{path}");
-        assert_eq!(client.frame(), (TEXT, b"one".to_vec()), "{path}");
-        assert_eq!(client.frame(), (TEXT, b"park".to_vec()), "{path}");
+        assert_eq!(client.read_frame(), (TEXT, b"one".to_vec()), "{path}");
+        assert_eq!(client.read_frame(), (TEXT, b"park".to_vec()), "{path}");
         client.send(&client_frame(TEXT, b"three")[1..]);
-        assert_eq!(client.frame(), (TEXT, b"three".to_vec()), "{path}");
+        assert_eq!(client.read_frame(), (TEXT, b"three".to_vec()), "{path}");
     }
 }
 
 #[test]
-fn an_upgrade_with_content_is_refused_whenever_it_is_decided() {
+fn upgrade_with_a_body_is_rejected_whether_immediate_or_deferred() {
     let server = start(1);
     for path in ["/socket/unchecked", "/socket/later"] {
-        let mut client = server.client();
+        let mut client = server.connect();
         client.send(format!("GET {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 7\r\n\r\n"));
         client.send(client_frame(TEXT, b"x"));
-        assert_eq!(client.answer().0, 400, "{path}");
+        assert_eq!(client.read_response().0, 400, "{path}");
         assert!(client.read_to_end().is_empty(), "{path}");
     }
 }
 
 #[test]
-fn a_connection_may_be_cut_for_another_reason_than_its_slowness() {
+fn disconnect_for_a_conflict_is_not_counted_as_a_slow_consumer() {
     let server = start(1);
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     client.send_frame(TEXT, b"conflict");
-    assert_eq!(client.frame(), (CLOSE, b"\x0f\xa2conflict".to_vec()));
+    assert_eq!(client.read_frame(), (CLOSE, b"\x0f\xa2conflict".to_vec()));
     drop(client);
     server.wait_until("gone", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
     let ended = |ending| server.metrics.sum(|core| core.endings.value(ending));
@@ -108,11 +108,11 @@ fn a_connection_may_be_cut_for_another_reason_than_its_slowness() {
 fn a_message_of_more_frames_than_its_protocol_allows_is_too_big() {
     let server = start_with(1, |_, settings| settings.rules.fragments_max = 3);
     for (frames, code) in [(3, None), (4, Some(1009_u16))] {
-        let mut client = server.websocket();
+        let mut client = server.open_websocket();
         client.send_frame(0x01, b"x");
         (2..frames).for_each(|_| client.send_frame(0x00, b"x"));
         client.send_frame(0x80, b"x");
-        let (first, payload) = client.frame();
+        let (first, payload) = client.read_frame();
         match code {
             None => assert_eq!((first, payload), (TEXT, b"xxx".to_vec())),
             Some(code) => assert_eq!((first, &payload[..2]), (CLOSE, code.to_be_bytes().as_slice())),
@@ -121,63 +121,63 @@ fn a_message_of_more_frames_than_its_protocol_allows_is_too_big() {
 }
 
 #[test]
-fn a_websocket_has_a_queue_of_its_own_size() {
+fn websocket_queue_limit_is_separate_from_the_process_default() {
     let server = start_with(1, |limits, settings| {
         limits.write_queue_bytes_max = 1 << 30;
         settings.rules.queue_bytes_max = 1 << 20;
     });
-    let _stalled_stream = server.stream();
-    let _stalled = server.websocket();
-    let mut publisher = server.client();
+    let _stalled_stream = server.open_event_stream();
+    let _stalled = server.open_websocket();
+    let mut publisher = server.connect();
     // It is cut; the queue of the stream, which is the process's, takes what comes then.
-    while server.cuts() == 0 {
+    while server.disconnect_count() == 0 {
         publisher.publish(&"x".repeat(60_000));
     }
     (0..50).for_each(|_| publisher.publish(&"x".repeat(60_000)));
-    assert_eq!(server.cuts(), 1);
+    assert_eq!(server.disconnect_count(), 1);
 }
 
 #[test]
-fn a_parked_connection_goes_on_where_it_stopped() {
+fn parked_connection_resumes_where_it_stopped() {
     let server = start(2);
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     let messages: Vec<String> = (0..500).map(|n| format!("park {n}")).collect();
     let bytes: Vec<u8> = messages.iter().flat_map(|message| client_frame(TEXT, message.as_bytes())).collect();
     client.send(bytes);
     for message in messages {
-        assert_eq!(client.frame(), (TEXT, message.into_bytes()));
+        assert_eq!(client.read_frame(), (TEXT, message.into_bytes()));
     }
 }
 
 #[test]
-fn a_message_counts_as_received_until_its_connection_is_read_on() {
+fn parked_message_counts_against_the_receive_budget_until_reading_resumes() {
     let server = start_with(1, |_, settings| settings.keeps_ingest = Arc::new(true.into()));
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     let message = [b"park", &*vec![b'x'; 300 << 10]].concat();
     client
         .send([vec![0x81, 0xff], (message.len() as u64).to_be_bytes().to_vec(), vec![0; 4], message.clone()].concat());
-    assert!(client.frame() == (TEXT, message.clone()));
+    assert!(client.read_frame() == (TEXT, message.clone()));
     let received = |core: &CoreMetrics| core.receiving_bytes.value();
     server.wait_until("it is kept", received, |bytes| bytes >= message.len() as u64);
-    server.take_ingest();
+    server.release_held_ingest_mail();
     server.wait_until("it is done with", received, |bytes| bytes == 0);
 }
 
 #[test]
-fn events_reach_streams_and_websockets_in_one_order() {
+fn events_reach_streams_and_websockets_in_the_same_order() {
     for cores in [1, 2, 4] {
         let server = start(cores);
-        let mut sockets: Vec<_> = (0..10).map(|_| server.websocket()).collect();
-        let mut streams: Vec<_> = (0..10).map(|_| server.stream()).collect();
+        let mut sockets: Vec<_> = (0..10).map(|_| server.open_websocket()).collect();
+        let mut streams: Vec<_> = (0..10).map(|_| server.open_event_stream()).collect();
         for n in 0..100 {
             sockets[0].send_frame(TEXT, format!("publish {n}").as_bytes());
         }
         for n in 0..100 {
             for socket in &mut sockets {
-                assert_eq!(socket.frame(), (TEXT, n.to_string().into_bytes()));
+                assert_eq!(socket.read_frame(), (TEXT, n.to_string().into_bytes()));
             }
             for stream in &mut streams {
-                assert_eq!(stream.event(), Some(n.to_string()));
+                assert_eq!(stream.read_event(), Some(n.to_string()));
             }
         }
     }
@@ -187,19 +187,19 @@ fn events_reach_streams_and_websockets_in_one_order() {
 fn the_peers_close_is_answered_with_its_code() {
     let server = start(1);
     for (sent, answer) in [(&b""[..], &b""[..]), (b"\x03\xe8bye", b"\x03\xe8"), (b"\x0f\xa0", b"\x0f\xa0")] {
-        let mut client = server.websocket();
+        let mut client = server.open_websocket();
         client.send_frame(CLOSE, sent);
-        assert_eq!(client.frame(), (CLOSE, answer.to_vec()));
+        assert_eq!(client.read_frame(), (CLOSE, answer.to_vec()));
         assert!(client.read_to_end().is_empty());
     }
 }
 
 #[test]
-fn our_close_waits_for_the_peers() {
+fn server_close_waits_for_the_peers_close_frame() {
     let server = start(1);
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     client.send_frame(TEXT, b"close");
-    let (first, payload) = client.frame();
+    let (first, payload) = client.read_frame();
     assert_eq!((first, payload.as_slice()), (CLOSE, b"\x03\xe8asked".as_slice()));
     client.send_frame(TEXT, b"nobody hears this");
     client.send_frame(CLOSE, b"\x03\xe8");
@@ -210,16 +210,16 @@ fn our_close_waits_for_the_peers() {
 }
 
 #[test]
-fn a_peer_that_never_closes_is_cut() {
+fn peer_that_never_answers_a_close_frame_is_disconnected() {
     let server = start(1);
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     client.send_frame(TEXT, b"close");
-    assert_eq!(client.frame().0, CLOSE);
+    assert_eq!(client.read_frame().0, CLOSE);
     server.wait_until("cut", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
 }
 
 #[test]
-fn faults_are_answered_with_the_code_of_the_rfc() {
+fn protocol_errors_get_the_rfc_close_code() {
     let server = start_with(1, |_, settings| settings.body_bytes_max = 1000);
     for (bytes, code) in [
         (b"\x81\x01x".to_vec(), 1002_u16),
@@ -231,9 +231,9 @@ fn faults_are_answered_with_the_code_of_the_rfc() {
         (client_frame(TEXT, &[b'x'; 1001]), 1009),
         (client_frame(BINARY, b"x"), 1003),
     ] {
-        let mut client = server.websocket();
+        let mut client = server.open_websocket();
         client.send(bytes);
-        let (first, payload) = client.frame();
+        let (first, payload) = client.read_frame();
         assert_eq!((first, &payload[..2]), (CLOSE, code.to_be_bytes().as_slice()));
         client.send_frame(CLOSE, &payload[..2]);
         assert!(client.read_to_end().is_empty());
@@ -243,7 +243,7 @@ fn faults_are_answered_with_the_code_of_the_rfc() {
 #[test]
 fn a_flood_of_pings_is_answered_and_bounded() {
     let server = start(1);
-    let mut client = server.websocket();
+    let mut client = server.open_websocket();
     let ping = client_frame(PING, &[b'p'; 125]);
     let mut writer = client.stream.try_clone().unwrap();
     let count = 100_000;
@@ -256,29 +256,29 @@ fn a_flood_of_pings_is_answered_and_bounded() {
     // 12 MB of pongs are far more than the kernel takes for a client that does not read.
     server.wait_until("the reading stops", |core| core.bytes_in.value(), |n| n > 100_000);
     for _ in 0..count {
-        assert_eq!(client.frame().0, PONG);
+        assert_eq!(client.read_frame().0, PONG);
     }
     thread.join().unwrap();
     client.send_frame(TEXT, b"still here");
-    assert_eq!(client.frame(), (TEXT, b"still here".to_vec()));
+    assert_eq!(client.read_frame(), (TEXT, b"still here".to_vec()));
 }
 
 #[test]
-fn a_websocket_that_is_cut_ends_with_whole_frames() {
+fn disconnected_slow_websocket_receives_only_whole_frames() {
     let server = start_with(1, |limits, _| limits.write_queue_bytes_max = 1 << 20);
-    let mut stalled = server.websocket();
-    let mut reader = server.stream();
-    let mut publisher = server.client();
+    let mut stalled = server.open_websocket();
+    let mut reader = server.open_event_stream();
+    let mut publisher = server.connect();
     let filler = "x".repeat(60_000);
     let mut sent = 0;
-    while server.cuts() == 0 {
+    while server.disconnect_count() == 0 {
         publisher.publish(&format!("{sent} {filler}"));
-        assert_eq!(reader.event(), Some(format!("{sent} {filler}")));
+        assert_eq!(reader.read_event(), Some(format!("{sent} {filler}")));
         sent += 1;
     }
     let mut seen = 0;
     loop {
-        match stalled.frame() {
+        match stalled.read_frame() {
             (TEXT, text) if text == b"too slow" => break,
             (TEXT, text) => {
                 assert!(text.starts_with(format!("{seen} ").as_bytes()));
@@ -288,26 +288,26 @@ fn a_websocket_that_is_cut_ends_with_whole_frames() {
         }
     }
     assert!(seen < sent);
-    assert_eq!(stalled.frame(), (CLOSE, 1013_u16.to_be_bytes().to_vec()));
+    assert_eq!(stalled.read_frame(), (CLOSE, 1013_u16.to_be_bytes().to_vec()));
 }
 
 /// A core that did not run heard nobody: that silence is not the peers'. One that goes on is.
 #[test]
-fn silence_counts_anew_behind_a_standstill() {
+fn idle_timeout_restarts_after_the_core_stalls() {
     let server = start_with(1, |_, settings| {
         let silence_max = STANDSTILL - STANDSTILL / 6;
         settings.rules.liveness = Liveness::Silence { ping_after: STANDSTILL / 3, silence_max };
     });
-    let mut quiet = server.websocket();
-    let mut gone = server.websocket();
-    let mut other = server.websocket();
+    let mut quiet = server.open_websocket();
+    let mut gone = server.open_websocket();
+    let mut other = server.open_websocket();
     other.send_frame(TEXT, b"stand still");
-    assert_eq!(other.frame(), (TEXT, b"stand still".to_vec()));
-    assert_eq!(quiet.frame(), (PING, Vec::new()));
+    assert_eq!(other.read_frame(), (TEXT, b"stand still".to_vec()));
+    assert_eq!(quiet.read_frame(), (PING, Vec::new()));
     quiet.send_frame(PONG, b"");
     quiet.send_frame(TEXT, b"here");
     loop {
-        match quiet.frame() {
+        match quiet.read_frame() {
             (PING, _) => quiet.send_frame(PONG, b""),
             frame => break assert_eq!(frame, (TEXT, b"here".to_vec())),
         }

@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::hooks::{Home, PATIENT, TOKEN};
+use crate::hooks::{PATIENT, TOKEN, TempHome};
 use crate::namespace::{self, assert_isolated, read_request};
 use crate::schemas::assert_valid;
-use crate::support::wait::wait_within;
+use crate::support::wait::wait_with_timeout;
 use crate::support::*;
 
 pub const PRESENCE: &str = "x.aep-relay.attention.presence";
@@ -32,19 +32,19 @@ pub const AWAY: &[&str] = &["--capture=redacted", "--wait-while-away", "--wait-u
 #[test]
 #[ignore = "needs Qwen Code and network namespaces"]
 fn the_real_qwen_code_runs_a_command_only_if_it_is_allowed() {
-    run_isolated(qwen_code_inside_the_network_namespace);
+    run_isolated(check_qwen_code_approval);
 }
 
 #[test]
 #[ignore = "needs Qwen Code and network namespaces"]
 fn the_real_qwen_code_waits_while_its_user_is_away_except_for_its_plan() {
-    run_isolated(absence_from_qwen_code_inside_the_network_namespace);
+    run_isolated(check_qwen_code_with_absent_user);
 }
 
 #[test]
 #[ignore = "needs Gemini CLI and network namespaces"]
 fn the_real_gemini_cli_shows_its_question_as_waiting_in_the_terminal() {
-    run_isolated(gemini_cli_inside_the_network_namespace);
+    run_isolated(check_gemini_cli_question);
 }
 
 fn run_isolated(body: fn()) {
@@ -52,7 +52,7 @@ fn run_isolated(body: fn()) {
     namespace::run(body);
 }
 
-fn qwen_code_inside_the_network_namespace() {
+fn check_qwen_code_approval() {
     const FILES: [&str; 3] = ["allowed.txt", "denied.txt", "unattended.txt"];
     let (mut agent, model) = start_qwen_code("default", HELD);
     FILES.iter().for_each(|file| model.reply(qwen_command(&format!("touch {file}"))));
@@ -62,10 +62,10 @@ fn qwen_code_inside_the_network_namespace() {
         let question = agent.hold_next_question();
         assert!(question["data"]["prompt"].as_str().unwrap().contains(&format!("touch {file}")), "{question}");
         assert!(!agent.project.join(file).exists());
-        agent.answer(&question, option);
+        agent.choose_option(&question, option);
     }
     // A hook without a decision must not count as an approval.
-    agent.next("attention.timeout");
+    agent.next_event("attention.timeout");
     agent.wait_for_screen("Allow execution");
     assert_eq!(FILES.map(|file| agent.project.join(file).exists()), [true, false, false]);
     agent.press_enter_until(FILES[2]);
@@ -73,35 +73,35 @@ fn qwen_code_inside_the_network_namespace() {
     let answered = "attention.requested control.accepted control.accepted attention.answered attention.resolved";
     let ran = "tool.requested tool.completed";
     let unattended = "attention.requested attention.timeout";
-    agent.next("run.finished");
-    agent.expect_types(&format!(
+    agent.next_event("run.finished");
+    agent.expect_event_types(&format!(
         "session.started run.started {answered} {ran} {answered} {unattended} {ran} run.finished"
     ));
     assert!(!agent.project.join(FILES[1]).exists());
 }
 
-fn absence_from_qwen_code_inside_the_network_namespace() {
+fn check_qwen_code_with_absent_user() {
     let (mut agent, model) = start_qwen_code("plan", AWAY);
-    agent.pretend_absence();
+    agent.simulate_absent_user();
     // Plan mode asks about a command that it cannot classify.
     fs::write(agent.project.join("inspect"), "touch returned.txt").unwrap();
     model.reply(qwen_command("sh inspect"));
     agent.hold_next_question();
     agent.press("\x1b[C");
-    let waited = agent.next("attention.timeout")["data"]["after_ms"].as_u64().unwrap();
+    let waited = agent.next_event("attention.timeout")["data"]["after_ms"].as_u64().unwrap();
     assert!(waited < 55_000, "the wait has expired instead");
     agent.press_enter_until("returned.txt");
-    agent.next("tool.completed");
+    agent.next_event("tool.completed");
 
-    agent.pretend_absence();
-    model.reply(qwen_call("exit_plan_mode", &json!({"plan": "Paint the shed"})));
-    let question = agent.next("attention.requested");
+    agent.simulate_absent_user();
+    model.reply(qwen_tool_call("exit_plan_mode", &json!({"plan": "Paint the shed"})));
+    let question = agent.next_event("attention.requested");
     assert!(question["data"]["prompt"].as_str().unwrap().contains("Paint the shed"), "{question}");
     assert_eq!(question["data"]["respond_via"], json!(["oob"]));
     agent.wait_for_screen("keep planning");
     agent.close_terminal();
-    agent.next("session.ended");
-    agent.expect_types(
+    agent.next_event("session.ended");
+    agent.expect_event_types(
         "session.started run.started attention.requested control.accepted attention.timeout tool.requested \
          tool.completed attention.requested attention.resolved run.cancelled session.ended",
     );
@@ -109,13 +109,13 @@ fn absence_from_qwen_code_inside_the_network_namespace() {
 
 /// Starts Qwen Code in an approval `mode`, with hooks that have these `flags`.
 fn start_qwen_code(mode: &str, flags: &[&str]) -> (TerminalAgent, ScriptedModel) {
-    let (model, settings, program) = qwen_code(mode);
+    let (model, settings, program) = prepare_qwen_code(mode);
     let line = format!("{program} -i go");
     (TerminalAgent::start("qwen-code", flags, &line, |home| add_settings(home, ".qwen", settings)), model)
 }
 
 /// Starts a model for Qwen Code. Returns it with the agent's settings and the start of its shell command.
-fn qwen_code(mode: &str) -> (ScriptedModel, Value, String) {
+fn prepare_qwen_code(mode: &str) -> (ScriptedModel, Value, String) {
     let model = ScriptedModel::start(|request| {
         let is_turn = request["stream"] == true && request["tools"].to_string().contains("run_shell_command");
         (!is_turn).then(|| qwen_reply(&json!({"content": "done"}), "stop"))
@@ -138,18 +138,18 @@ fn qwen_reply(delta: &Value, finish: &str) -> ModelReply {
     ModelReply::stream(format!("data: {first}\n\ndata: {last}\n\ndata: [DONE]\n\n"))
 }
 
-fn qwen_call(tool: &str, arguments: &Value) -> ModelReply {
+fn qwen_tool_call(tool: &str, arguments: &Value) -> ModelReply {
     let function = json!({"name": tool, "arguments": arguments.to_string()});
     let id = arguments.to_string().replace(|character: char| !character.is_ascii_alphanumeric(), "");
     qwen_reply(&json!({"tool_calls": [{"index": 0, "id": id, "type": "function", "function": function}]}), "tool_calls")
 }
 
 fn qwen_command(command: &str) -> ModelReply {
-    qwen_call("run_shell_command", &json!({"command": command, "is_background": false}))
+    qwen_tool_call("run_shell_command", &json!({"command": command, "is_background": false}))
 }
 
-/// Starts a model that makes Gemini CLI create `hello.txt`. Returns what [`qwen_code`] returns.
-fn gemini_cli() -> (ScriptedModel, Value, String) {
+/// Starts a model that makes Gemini CLI create `hello.txt`. Returns what [`prepare_qwen_code`] returns.
+fn prepare_gemini_cli() -> (ScriptedModel, Value, String) {
     let model = ScriptedModel::start(|request| {
         let part = if request["contents"].to_string().contains("functionResponse") {
             json!({"text": "done"})
@@ -170,28 +170,28 @@ fn gemini_cli() -> (ScriptedModel, Value, String) {
     (model, settings, program)
 }
 
-fn gemini_cli_inside_the_network_namespace() {
-    let (_model, settings, program) = gemini_cli();
+fn check_gemini_cli_question() {
+    let (_model, settings, program) = prepare_gemini_cli();
     let line = format!("{program} -i go");
     let mut agent = TerminalAgent::start("gemini-cli", HELD, &line, |home| add_settings(home, ".gemini", settings));
 
-    let question = agent.next("attention.requested");
+    let question = agent.next_event("attention.requested");
     assert!(question["data"]["prompt"].as_str().unwrap().ends_with("touch hello.txt"), "{question}");
     assert_eq!(question["data"]["respond_via"], json!(["oob"]));
     agent.wait_for_screen("Allow execution");
     assert!(!agent.project.join("hello.txt").exists());
     agent.press_enter_until("hello.txt");
-    agent.next("run.finished");
+    agent.next_event("run.finished");
     agent.close_terminal();
-    agent.next("session.ended");
-    agent.expect_types(
+    agent.next_event("session.ended");
+    agent.expect_event_types(
         "session.started run.started tool.requested attention.requested attention.resolved tool.completed \
          run.finished session.ended",
     );
 }
 
 /// Adds `settings` to the file in `directory` that holds the installed hooks.
-fn add_settings(home: &Home, directory: &str, mut settings: Value) {
+fn add_settings(home: &TempHome, directory: &str, mut settings: Value) {
     let path = home.0.join(directory).join("settings.json");
     settings["hooks"] = serde_json::from_slice::<Value>(&fs::read(&path).unwrap()).unwrap()["hooks"].take();
     fs::write(path, settings.to_string()).unwrap();
@@ -250,14 +250,14 @@ pub struct TerminalAgent {
     /// The hooks' events that the consumer has read.
     events: Vec<Value>,
     pub relay: Relay,
-    pub home: Home,
+    pub home: TempHome,
 }
 
 impl TerminalAgent {
     /// Installs the hooks with these `flags`, lets `configure` add settings, and runs the shell command `line`.
-    pub fn start(agent: &str, flags: &[&str], line: &str, configure: impl FnOnce(&Home)) -> Self {
+    pub fn start(agent: &str, flags: &[&str], line: &str, configure: impl FnOnce(&TempHome)) -> Self {
         assert_isolated();
-        let home = Home::new();
+        let home = TempHome::new();
         let relay = Relay::start(|options| {
             options.token(TOKEN).env("AEP_VALIDATE", "strict");
         });
@@ -268,7 +268,7 @@ impl TerminalAgent {
         assert!(install.args(flags).env("AEP_TOKEN", TOKEN).output().unwrap().status.success());
         configure(&home);
 
-        let socket = Ws::consumer(&relay, &json!({ "agent": agent }).to_string());
+        let socket = Ws::connect_consumer(&relay, &json!({ "agent": agent }).to_string());
         let line = format!("tty > ../terminal; stty cols 160 rows 50; exec env {line}");
         let mut script = home.command("script");
         script.args(["-qfec", &line, "/dev/null"]).current_dir(&project);
@@ -277,14 +277,14 @@ impl TerminalAgent {
         let screen = File::create(home.0.join("screen")).unwrap();
         let terminal = script.stdin(Stdio::piped()).stdout(screen).spawn().unwrap();
         let this = Self { terminal, project, socket, events: Vec::new(), relay, home };
-        wait_within(START_TIME, "the agent has started", || this.relay.count("sessions") > 0);
+        wait_with_timeout(START_TIME, "the agent has started", || this.relay.health_count("sessions") > 0);
         this
     }
 
     /// Reads events up to the next one of this type, and returns it.
-    pub fn next(&mut self, kind: &str) -> Value {
+    pub fn next_event(&mut self, kind: &str) -> Value {
         loop {
-            let event = self.socket.json();
+            let event = self.socket.read_json();
             // Whether the monitor sees a key before the agent continues is a matter of timing.
             if event["seq"].is_u64() && event["type"] != PRESENCE {
                 self.events.push(event.clone());
@@ -297,24 +297,25 @@ impl TerminalAgent {
 
     /// Holds the next question as a page or a notifier does, and returns it.
     pub fn hold_next_question(&mut self) -> Value {
-        let question = self.next("attention.requested");
+        let question = self.next_event("attention.requested");
         assert_eq!(question["data"]["respond_via"], json!(["control"]));
-        self.socket.text(respond_to(&question, "hold").field("hold", "true").data(r#"{"answer":{}}"#).build());
-        self.next("control.accepted");
+        self.socket
+            .send_text(response_command(&question, "hold").field("hold", "true").data(r#"{"answer":{}}"#).build());
+        self.next_event("control.accepted");
         question
     }
 
-    pub fn answer(&mut self, question: &Value, option: &str) {
-        self.reply(question, &json!({"option": option}));
+    pub fn choose_option(&mut self, question: &Value, option: &str) {
+        self.send_answer(question, &json!({"option": option}));
     }
 
-    pub fn reply(&mut self, question: &Value, answer: &Value) {
+    pub fn send_answer(&mut self, question: &Value, answer: &Value) {
         let data = json!({"answer": answer}).to_string();
-        self.socket.text(respond_to(question, "answer").data(&data).build());
+        self.socket.send_text(response_command(question, "answer").data(&data).build());
     }
 
     /// Makes the terminal look as if it has had no input for a minute.
-    pub fn pretend_absence(&self) {
+    pub fn simulate_absent_user(&self) {
         set_terminal_idle(&self.home.0.join("terminal"), 60);
     }
 
@@ -352,7 +353,7 @@ impl TerminalAgent {
 
     /// Asserts the types of all events that have been read. Reports of presence are left out, because they depend on
     /// when the hook notices a key.
-    pub fn expect_types(&self, expected: &str) {
+    pub fn expect_event_types(&self, expected: &str) {
         let types = self.events.iter().map(|event| event["type"].as_str().unwrap());
         let types: Vec<&str> = types.filter(|kind| *kind != "x.aep-relay.attention.presence").collect();
         assert_eq!(types.join(" "), expected);
@@ -361,9 +362,9 @@ impl TerminalAgent {
     }
 }
 
-fn respond_to(question: &Value, purpose: &str) -> EventBuilder {
+fn response_command(question: &Value, purpose: &str) -> EventBuilder {
     let (session, id) = (question["session"].as_str().unwrap(), question["id"].as_str().unwrap());
-    command("control.attention.respond", session).id(&format!("{purpose}-{id}")).text("subject", id)
+    command("control.attention.respond", session).id(&format!("{purpose}-{id}")).string_field("subject", id)
 }
 
 impl Drop for TerminalAgent {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::chromium::Chromium;
-use crate::support::http::encode;
+use crate::support::http::percent_encode;
 use crate::support::proxy::Proxy;
 use crate::support::*;
 
@@ -21,15 +21,15 @@ use crate::support::*;
 const REPORT_DEADLINE: Duration = Duration::from_secs(90);
 
 /// Serves the page and hands on what it reports.
-struct Desk {
+struct PageServer {
     address: SocketAddr,
     reports: Receiver<Value>,
     /// Reports that were not asked for yet.
     pending: VecDeque<Value>,
 }
 
-impl Desk {
-    fn open() -> Self {
+impl PageServer {
+    fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().unwrap();
         let (sender, reports) = mpsc::channel();
@@ -48,7 +48,7 @@ impl Desk {
 
     /// The next report from this part of the page.
     #[track_caller]
-    fn next(&mut self, from: &str) -> Value {
+    fn next_report(&mut self, from: &str) -> Value {
         loop {
             if let Some(at) = self.pending.iter().position(|report| report["from"] == from) {
                 let mut report = self.pending.remove(at).unwrap();
@@ -66,7 +66,7 @@ impl Desk {
     fn expect_events(&mut self, session: &str, events: &[String], first: u64) {
         for (seq, event) in (first..).zip(events) {
             let id = format!("{session}:0:{seq}");
-            assert_eq!(self.next("stream"), json!({"type": "run.started", "id": id, "data": event}));
+            assert_eq!(self.next_report("stream"), json!({"type": "run.started", "id": id, "data": event}));
         }
     }
 }
@@ -105,20 +105,20 @@ fn serve(stream: TcpStream, reports: &Sender<Value>) {
 
 /// Opens the page with the relay and its token.
 #[track_caller]
-fn open(program: &Path, desk: &Desk, relay: &Relay) -> Chromium {
-    open_at(program, desk, relay, relay.address(), "")
+fn open_page(program: &Path, desk: &PageServer, relay: &Relay) -> Chromium {
+    open_page_at(program, desk, relay, relay.address(), "")
 }
 
 /// The same, with the relay at another address, and more parameters for the page.
 #[track_caller]
-fn open_at(program: &Path, desk: &Desk, relay: &Relay, address: SocketAddr, parameters: &str) -> Chromium {
-    let relay_url = encode(&format!("http://{address}"));
+fn open_page_at(program: &Path, desk: &PageServer, relay: &Relay, address: SocketAddr, parameters: &str) -> Chromium {
+    let relay_url = percent_encode(&format!("http://{address}"));
     let token = relay.token().unwrap_or_default();
     Chromium::open(program, relay, &format!("{}/page?relay={relay_url}&token={token}{parameters}", desk.origin()))
 }
 
 /// An event of a session, tried again every 300 ms.
-fn task(id: &str) -> String {
+fn retried_task_event(id: &str) -> String {
     let retry = json!({"ack_timeout_ms": 300, "backoff_ms": 0, "max_attempts": 100});
     session_event(id, "task.progress", json!({}), json!({"retry": retry}))
 }
@@ -133,10 +133,10 @@ fn session_event(id: &str, kind: &str, payload: Value, delivery: Value) -> Strin
 
 #[test]
 #[ignore = "needs Chromium"]
-fn a_page_loses_nothing_of_a_session_wherever_it_is_cut() {
+fn a_page_loses_no_session_event_wherever_its_stream_is_interrupted() {
     let program = Chromium::find();
-    let mut desk = Desk::open();
-    let directory = crate::support::scratch("browser");
+    let mut desk = PageServer::start();
+    let directory = crate::support::scratch_path("browser");
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_ORIGINS", desk.origin());
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
@@ -149,10 +149,10 @@ fn a_page_loses_nothing_of_a_session_wherever_it_is_cut() {
     let opened = session_event("opened", "session.opened", json!({}), Value::Null);
     let wants = json!({"types": "task.*", "delivery_mode": "at_least_once"});
     post(&[opened, session_event("wants", "subscription.requested", wants, Value::Null)]);
-    let wire = Proxy::narrow(relay.address());
-    let _browser = open_at(&program, &desk, &relay, wire.address, "&session=page");
+    let wire = Proxy::with_small_buffer(relay.address());
+    let _browser = open_page_at(&program, &desk, &relay, wire.address, "&session=page");
     let mut next = move |wanted: &str| loop {
-        let told = desk.next("session");
+        let told = desk.next_report("session");
         if told["type"] == wanted {
             return (told["id"].as_str().unwrap().to_owned(), told["place"].as_str().unwrap().to_owned());
         }
@@ -161,8 +161,8 @@ fn a_page_loses_nothing_of_a_session_wherever_it_is_cut() {
     assert_eq!(created, place);
 
     // Cut before its first event.
-    wire.cut();
-    post(&[task("one"), task("two")]);
+    wire.disconnect_all();
+    post(&[retried_task_event("one"), retried_task_event("two")]);
     let mut places = Vec::new();
     while places.last().is_none_or(|place| place != "two") {
         places.push(next("task.progress").1);
@@ -173,8 +173,8 @@ fn a_page_loses_nothing_of_a_session_wherever_it_is_cut() {
     for _ in 0..4 {
         assert_eq!(next("event.redelivered").1, "two");
     }
-    wire.cut();
-    post(&[task("three")]);
+    wire.disconnect_all();
+    post(&[retried_task_event("three")]);
     let mut place = "two".to_owned();
     while place != "three" {
         let (id, now) = next("task.progress");
@@ -185,67 +185,67 @@ fn a_page_loses_nothing_of_a_session_wherever_it_is_cut() {
     let _ = fs::remove_dir_all(directory);
 }
 
-fn runs(session: &str, seqs: std::ops::RangeInclusive<u64>) -> Vec<String> {
+fn run_started_events(session: &str, seqs: std::ops::RangeInclusive<u64>) -> Vec<String> {
     seqs.map(|seq| event(session, seq).build()).collect()
 }
 
 #[test]
 #[ignore = "needs Chromium"]
-fn a_page_follows_publishes_and_comes_back() {
+fn a_page_subscribes_publishes_and_reconnects_after_a_restart() {
     let program = Chromium::find();
-    let mut desk = Desk::open();
+    let mut desk = PageServer::start();
     let origin = desk.origin();
     let configure = |options: &mut Options| {
         options.token("sesame").env("AEP_ORIGINS", &origin);
     };
     let mut relay = Relay::start(configure);
     let port = relay.address().port();
-    let _browser = open(&program, &desk, &relay);
+    let _browser = open_page(&program, &desk, &relay);
 
     // What preflights allow: a POST with token and version, and a resume by header.
-    assert_eq!(desk.next("fetch"), json!({"status": 202, "body": r#"{"accepted":1}"#}));
-    let replay = desk.next("fetch");
+    assert_eq!(desk.next_report("fetch"), json!({"status": 202, "body": r#"{"accepted":1}"#}));
+    let replay = desk.next_report("fetch");
     let body = replay["body"].as_str().expect("a body");
     assert_eq!(replay["status"], 200);
     assert!(body.starts_with(": open\n\nid: page:0:1\nevent: run.started\ndata: {"), "{body}");
     assert!(body.ends_with("\n\n: replay-complete\n\n"), "{body}");
-    assert_eq!(desk.next("fetch"), json!({"status": 200, "body": r#"{"ok":true}"#}));
-    let refusal = desk.next("fetch");
+    assert_eq!(desk.next_report("fetch"), json!({"status": 200, "body": r#"{"ok":true}"#}));
+    let refusal = desk.next_report("fetch");
     let text = refusal["body"].as_str().unwrap_or_default();
     assert!(refusal["status"] == 400 && text.contains("invalid-filter"), "a refusal is readable: {refusal}");
 
     // Both subscribe with the token in the query.
-    assert_eq!(desk.next("stream"), json!({"open": true}));
-    let hello: Value = serde_json::from_str(desk.next("socket")["data"].as_str().expect("a message")).unwrap();
+    assert_eq!(desk.next_report("stream"), json!({"open": true}));
+    let hello: Value = serde_json::from_str(desk.next_report("socket")["data"].as_str().expect("a message")).unwrap();
     assert_eq!(hello["type"], "hello");
-    assert_eq!(desk.next("socket"), json!({"data": r#"{"type":"subscribed","id":"page"}"#}));
-    let sent = runs("s:1", 1..=3);
+    assert_eq!(desk.next_report("socket"), json!({"data": r#"{"type":"subscribed","id":"page"}"#}));
+    let sent = run_started_events("s:1", 1..=3);
     relay.publish(&sent);
     desk.expect_events("s:1", &sent, 1);
     for event in &sent {
-        assert_eq!(desk.next("socket"), json!({"data": event}));
+        assert_eq!(desk.next_report("socket"), json!({"data": event}));
     }
 
     // The relay goes: the socket is closed with a code, the stream ends and is asked for again.
-    assert_eq!(relay.term().code(), Some(0));
-    let closing: Value = serde_json::from_str(desk.next("socket")["data"].as_str().expect("a message")).unwrap();
+    assert_eq!(relay.terminate().code(), Some(0));
+    let closing: Value = serde_json::from_str(desk.next_report("socket")["data"].as_str().expect("a message")).unwrap();
     assert_eq!((&closing["type"], &closing["reason"]), (&json!("closing"), &json!("shutting-down")));
-    assert_eq!(desk.next("socket"), json!({"code": 1001, "clean": true}));
+    assert_eq!(desk.next_report("socket"), json!({"code": 1001, "clean": true}));
     let relay = Relay::start(|options| {
         configure(options);
         options.env("AEP_PORT", port);
     });
-    let missed = runs("s:1", 4..=5);
+    let missed = run_started_events("s:1", 4..=5);
     relay.publish(&missed);
     loop {
-        let report = desk.next("stream");
+        let report = desk.next_report("stream");
         if report == json!({"open": true}) {
             break;
         }
         assert_eq!(report, json!({"state": 0}), "it tries again by itself");
     }
     desk.expect_events("s:1", &missed, 4);
-    let live = runs("s:1", 6..=6);
+    let live = run_started_events("s:1", 6..=6);
     relay.publish(&live);
     desk.expect_events("s:1", &live, 6);
 }
@@ -254,17 +254,21 @@ fn a_page_follows_publishes_and_comes_back() {
 #[ignore = "needs Chromium"]
 fn a_page_of_another_origin_gets_nothing() {
     let program = Chromium::find();
-    let mut desk = Desk::open();
+    let mut desk = PageServer::start();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_ORIGINS", "https://good.example");
     });
-    let _browser = open(&program, &desk, &relay);
+    let _browser = open_page(&program, &desk, &relay);
     for _ in 0..4 {
-        assert_eq!(desk.next("fetch"), json!({"blocked": "TypeError"}));
+        assert_eq!(desk.next_report("fetch"), json!({"blocked": "TypeError"}));
     }
-    let stream = desk.next("stream");
+    let stream = desk.next_report("stream");
     assert!(stream.get("state").is_some(), "refused: {stream}");
-    assert_eq!(desk.next("socket"), json!({"code": 1006, "clean": false}));
-    assert_eq!(relay.count("sessions"), 0, "the preflight kept the event from being sent");
-    assert_eq!(relay.health()["connections"], Relay::plain().health()["connections"], "no WebSocket was opened");
+    assert_eq!(desk.next_report("socket"), json!({"code": 1006, "clean": false}));
+    assert_eq!(relay.health_count("sessions"), 0, "the preflight kept the event from being sent");
+    assert_eq!(
+        relay.health()["connections"],
+        Relay::start_default().health()["connections"],
+        "no WebSocket was opened"
+    );
 }

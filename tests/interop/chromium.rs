@@ -19,13 +19,13 @@ impl Chromium {
     #[track_caller]
     pub fn find() -> PathBuf {
         let found = ["chromium", "chromium-browser", "google-chrome"].into_iter().find_map(require::find_program);
-        require::present("Chromium", "apt install chromium", found)
+        require::unwrap_or_explain("Chromium", "apt install chromium", found)
     }
 
     /// Starts it with this address.
     #[track_caller]
     pub fn open(program: &Path, relay: &Relay, url: &str) -> Self {
-        let profile = crate::support::system_scratch("browser");
+        let profile = crate::support::system_scratch_path("browser");
         fs::create_dir_all(&profile).expect("a directory for the profile");
         let mut command = tool::command(program, relay);
         command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]);
@@ -35,7 +35,7 @@ impl Chromium {
         command.arg("--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup");
         if relay.uses_tls() {
             let hash = Certificate::shared()
-                .with_key("pkey -pubout -outform der | openssl dgst -sha256 -binary | openssl base64");
+                .run_openssl_on_key("pkey -pubout -outform der | openssl dgst -sha256 -binary | openssl base64");
             command.arg(format!("--ignore-certificate-errors-spki-list={hash}"));
         }
         command.arg(format!("--user-data-dir={}", profile.display())).arg(url);
@@ -45,7 +45,7 @@ impl Chromium {
     }
 
     /// Port and path of its DevTools, once it has opened them.
-    pub fn devtools(&self) -> Option<(u16, String)> {
+    pub fn devtools_endpoint(&self) -> Option<(u16, String)> {
         let text = fs::read_to_string(self.profile.join("DevToolsActivePort")).ok()?;
         let (port, path) = text.split_once('\n')?;
         Some((port.parse().ok()?, path.to_owned())).filter(|(_, path)| !path.is_empty())

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::hooks::{Home, PATIENT};
+use crate::hooks::{PATIENT, TempHome};
 use crate::namespace::{self, assert_isolated, read_request};
 use crate::schemas::assert_valid;
 use crate::support::*;
@@ -56,7 +56,7 @@ wire_api = "responses"
 #[test]
 #[ignore = "needs Codex, Chromium and network namespaces"]
 fn the_real_codex_runs_a_command_only_if_the_watch_page_allows_it() {
-    run_in_network_namespace(inside_the_network_namespace);
+    run_in_network_namespace(check_approval_on_watch_page);
 }
 
 /// Runs the body of a test that uses Codex in a new network namespace.
@@ -65,9 +65,9 @@ fn run_in_network_namespace(body: fn()) {
     namespace::run(body);
 }
 
-fn inside_the_network_namespace() {
+fn check_approval_on_watch_page() {
     assert_isolated();
-    let home = Home::new();
+    let home = TempHome::new();
     let (model, tool_outputs) = start_model();
 
     // The README's steps. Nothing else can use the default port in this namespace.
@@ -88,12 +88,12 @@ fn inside_the_network_namespace() {
         let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"agent":"codex"}"#)]);
         let mut exec = start_codex(&home, &project);
         page.press("#sessions button", "question waiting");
-        page.wait_for(".question pre", &format!("Working directory: ~/{button}"));
-        page.wait_for(".question .command", "touch hello.txt");
-        page.wait_for(".question pre", "(Create hello.txt?)");
+        page.wait_for_text(".question pre", &format!("Working directory: ~/{button}"));
+        page.wait_for_text(".question .command", "touch hello.txt");
+        page.wait_for_text(".question pre", "(Create hello.txt?)");
         assert!(!project.join("hello.txt").exists());
         if runs {
-            page.inspect("watch-codex");
+            page.screenshot_and_audit("watch-codex");
         }
         page.press(".question button:enabled", button);
         wait_until("Codex exits", || exec.try_wait().unwrap().is_some());
@@ -108,38 +108,39 @@ fn inside_the_network_namespace() {
         let expected =
             expected.split(' ').map(|kind| if !runs && kind == "tool.completed" { "tool.denied" } else { kind });
         let events = expected.zip(0..).map(|(kind, seq)| {
-            let event = stream.message().json();
+            let event = stream.next_message().json();
             assert_eq!((&event["type"], &event["seq"]), (&kind.into(), &seq.into()), "{event}");
             event.to_string()
         });
         assert_valid(&events.collect::<Vec<_>>());
     }
-    assert_eq!(page.complaints(), Vec::<String>::new());
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
 /// Points Codex at the scripted model, and trusts the installed hooks.
-fn configure_codex(home: &Home, model: SocketAddr) {
+fn configure_codex(home: &TempHome, model: SocketAddr) {
     let config = CONFIG.replace("ADDRESS", &model.to_string());
     fs::write(home.0.join(".codex/config.toml"), &config).unwrap();
-    fs::write(home.0.join(".codex/config.toml"), config + &trusted_hooks(home)).unwrap();
+    fs::write(home.0.join(".codex/config.toml"), config + &hook_trust_settings(home)).unwrap();
 }
 
 /// Starts a turn in which Codex asks for permission to create `hello.txt` in `project`.
-fn start_codex(home: &Home, project: &Path) -> Child {
-    let mut exec = codex(home);
+fn start_codex(home: &TempHome, project: &Path) -> Child {
+    let mut exec = codex_command(home);
     exec.args(["exec", "--skip-git-repo-check", "make hello.txt"]).current_dir(project).stdin(Stdio::null());
     exec.spawn().unwrap()
 }
 
-fn codex(home: &Home) -> Command {
+fn codex_command(home: &TempHome) -> Command {
     let mut command = home.command(Path::new(&std::env::var_os("AEP_CODEX").unwrap()));
     command.env("CODEX_HOME", home.0.join(".codex")).env("PATH", "/usr/bin:/bin");
     command
 }
 
 /// Returns the settings that Codex writes when its user trusts the installed hooks.
-fn trusted_hooks(home: &Home) -> String {
-    let mut server = codex(home).arg("app-server").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+fn hook_trust_settings(home: &TempHome) -> String {
+    let mut server =
+        codex_command(home).arg("app-server").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut input = server.stdin.take().unwrap();
     let mut replies = BufReader::new(server.stdout.take().unwrap()).lines();
     let mut call = |method: &str, parameters: Value| {

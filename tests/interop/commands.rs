@@ -17,7 +17,7 @@ struct Cli {
 }
 
 impl Cli {
-    fn of(relay: &Relay) -> Self {
+    fn for_relay(relay: &Relay) -> Self {
         Self { url: format!("http://{}", relay.address()), token: relay.token().unwrap_or_default().to_owned() }
     }
 
@@ -33,11 +33,11 @@ impl Cli {
     }
 
     /// Returns what a command prints on a terminal.
-    fn on_terminal(&self, arguments: &str) -> String {
+    fn run_on_terminal(&self, arguments: &str) -> String {
         let script = require::program("script");
         let mut command = self.command(script);
         command.env("BINARY", BINARY).args(["-qec", &format!("\"$BINARY\" {arguments}"), "/dev/null"]);
-        Program::start(&mut command).rest().join("\n")
+        Program::start(&mut command).read_remaining_lines().join("\n")
     }
 }
 
@@ -47,11 +47,16 @@ fn everything_that_send_pub_and_check_emit_matches_the_schemas() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let cli = Cli::of(&relay);
+    let cli = Cli::for_relay(&relay);
     let accepts = ["control.cancel", "control.pause", "control.resume", "control.attention.respond", "x.v.control.go"];
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", &json!({"control": {"accepts": accepts}}).to_string());
-    agent.text(event("s", 0).build());
-    agent.sync();
+    let mut agent = Ws::connect_with_capabilities(
+        &relay,
+        "emitter",
+        "coder",
+        &json!({"control": {"accepts": accepts}}).to_string(),
+    );
+    agent.send_text(event("s", 0).build());
+    agent.sync_with_ping();
     let mut emitted = Vec::new();
     for (arguments, kind, data) in [
         ("control.cancel", accepts[0], json!({"scope": "session"})),
@@ -64,27 +69,27 @@ fn everything_that_send_pub_and_check_emit_matches_the_schemas() {
         ("x.v.control.go", accepts[4], Value::Null),
     ] {
         let sending = cli.start(&format!("send s {arguments}"));
-        let received = agent.json();
+        let received = agent.read_json();
         assert_eq!((&received["type"], &received["data"]), (&kind.into(), &data));
         emitted.push(received.to_string());
         let ack = event("s", emitted.len() as u64).kind("control.accepted");
-        agent.text(ack.text("cause", received["id"].as_str().unwrap()).build());
-        sending.rest();
+        agent.send_text(ack.string_field("cause", received["id"].as_str().unwrap()).build());
+        sending.read_remaining_lines();
     }
     let mut stream = Sse::open(&relay, "/stream");
     for arguments in ["run.started --session=p", "attention.routed --session=p", "agent.heartbeat"] {
-        cli.start(&format!("pub --type={arguments}")).rest();
-        emitted.push(stream.event());
+        cli.start(&format!("pub --type={arguments}")).read_remaining_lines();
+        emitted.push(stream.next_event());
     }
-    cli.start("check").rest();
-    emitted.extend([stream.event(), stream.event()]);
+    cli.start("check").read_remaining_lines();
+    emitted.extend([stream.next_event(), stream.next_event()]);
     assert_valid(&emitted);
 }
 
 #[test]
 #[ignore = "needs script"]
 fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let padding = "x".repeat(400);
     let data = json!({
         "kind": "form",
@@ -94,7 +99,7 @@ fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
                     "choices": [{"id": "prod", "label": "Production"}]}],
     });
     relay.publish(&[event("s", 0).id("q-1").kind("attention.requested").data(&data.to_string()).build()]);
-    let screen = Cli::of(&relay).on_terminal("tail --from=all -n1");
+    let screen = Cli::for_relay(&relay).run_on_terminal("tail --from=all -n1");
     let lines: Vec<&str> = screen.lines().map(str::trim).collect();
     assert!(lines[0].ends_with(&format!("echo {padding}\\nrm -rf build  s")), "{screen}");
     assert_eq!(
@@ -111,19 +116,19 @@ fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
 #[test]
 #[ignore = "needs script"]
 fn control_characters_are_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
-    let relay = Relay::plain();
-    let cli = Cli::of(&relay);
+    let relay = Relay::start_default();
+    let cli = Cli::for_relay(&relay);
     let text = "a\u{202e}b\u{9b}c\u{1b}d";
     let question = event(text, 0).id(text).agent(text).kind("attention.requested");
     let question =
         question.data(&json!({"prompt": text, "options": [{"id": text, "label": text}]}).to_string()).build();
-    let mut agent = Ws::hello(&relay, "emitter", "coder");
-    agent.text(&question);
-    agent.sync();
+    let mut agent = Ws::connect_as(&relay, "emitter", "coder");
+    agent.send_text(&question);
+    agent.sync_with_ping();
     let tail = "tail --from=all -n1";
-    assert_eq!(cli.start(tail).rest(), [question]);
+    assert_eq!(cli.start(tail).read_remaining_lines(), [question]);
     for arguments in [tail, &format!("{tail} --json"), &format!("{tail} --raw"), "roster", "roster --json"] {
-        let screen = cli.on_terminal(arguments);
+        let screen = cli.run_on_terminal(arguments);
         assert!(screen.contains(r"a\u202eb\u009bc\u001bd"), "{arguments}: {screen:?}");
         assert!(!screen.contains(['\u{202e}', '\u{9b}', '\u{1b}']), "{arguments}: {screen:?}");
     }
@@ -132,7 +137,7 @@ fn control_characters_are_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
 #[test]
 #[ignore = "needs script"]
 fn tail_shows_events_whose_attributes_violate_the_schema() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let cases = [
         ("time", r#""ääääääääääää""#, "--:--:-- coder"),
         ("subject", "null", " r1 "),
@@ -145,11 +150,11 @@ fn tail_shows_events_whose_attributes_violate_the_schema() {
         ("data", r#"{"tool":7,"message":"cut \ud83d"}"#, "cut \u{fffd}"),
     ];
     for (seq, (name, value, _)) in (0..).zip(cases) {
-        relay.publish(&[event("s", seq).kind("log.emitted").text("run", "r1").field(name, value).build()]);
+        relay.publish(&[event("s", seq).kind("log.emitted").string_field("run", "r1").field(name, value).build()]);
     }
     for transport in ["", "--ws"] {
         let arguments = format!("tail --from=all -n{} {transport}", cases.len());
-        let screen = Cli::of(&relay).on_terminal(&arguments);
+        let screen = Cli::for_relay(&relay).run_on_terminal(&arguments);
         assert_eq!(screen.lines().count(), cases.len(), "{screen}");
         for (line, (.., shown)) in screen.lines().zip(cases) {
             assert!(line.contains(shown), "{shown:?} is not in {line:?}");
@@ -168,20 +173,20 @@ struct Demo {
 impl Demo {
     fn start() -> Self {
         let mut relay = Program::start(Command::new(BINARY).env_clear().arg("demo"));
-        let line = std::iter::repeat_with(|| relay.line()).find(|line| line.contains("#token=")).unwrap();
+        let line = std::iter::repeat_with(|| relay.expect_line()).find(|line| line.contains("#token=")).unwrap();
         let (url, fragment) = line.trim().split_once("/#token=").unwrap();
         let cli = Cli { url: url.to_owned(), token: fragment.split('&').next().unwrap().to_owned() };
         Self { tail: cli.start("tail --from=all"), cli, events: Vec::new(), _relay: relay }
     }
 
     /// Waits for an event and returns its id.
-    fn expect(&mut self, session: &str, kind: &str) -> String {
+    fn expect_event(&mut self, session: &str, kind: &str) -> String {
         loop {
             if let Some(event) = self.events.iter().find(|event| event["session"] == session && event["type"] == kind) {
                 return event["id"].as_str().unwrap().to_owned();
             }
             assert!(self.events.len() < 100, "no {kind} in {session}: {:?}", self.events);
-            self.events.push(serde_json::from_str(&self.tail.line()).unwrap());
+            self.events.push(serde_json::from_str(&self.tail.expect_line()).unwrap());
         }
     }
 }
@@ -196,18 +201,18 @@ fn the_demo_agents_react_to_commands_and_match_the_schemas() {
     ]
     .map(|(command, reactions)| {
         let mut demo = Demo::start();
-        let question = demo.expect("demo-coder", "attention.requested");
-        let ack = demo.cli.start("send demo-coder respond --subject=unknown --option=allow").line();
+        let question = demo.expect_event("demo-coder", "attention.requested");
+        let ack = demo.cli.start("send demo-coder respond --subject=unknown --option=allow").expect_line();
         assert!(ack.contains("control.rejected"), "{ack}");
-        demo.cli.start(&format!("send demo-coder {}", command.replace("ID", &question))).rest();
-        demo.expect("demo-coder", "attention.resolved");
+        demo.cli.start(&format!("send demo-coder {}", command.replace("ID", &question))).read_remaining_lines();
+        demo.expect_event("demo-coder", "attention.resolved");
         for kind in reactions {
-            demo.expect("demo-coder", kind);
+            demo.expect_event("demo-coder", kind);
         }
         demo
     });
     for session in ["demo-tester", "demo-researcher"] {
-        demos[0].expect(session, "run.finished");
+        demos[0].expect_event(session, "run.finished");
     }
     assert_valid(&demos.iter().flat_map(|demo| &demo.events).map(Value::to_string).collect::<Vec<_>>());
 }
@@ -222,15 +227,15 @@ fn tail_and_pub_work_with_the_reference_relay() {
     let mut server = cli.command(node);
     server.arg(directory.join("server.cjs")).env("AEP_HOST", "127.0.0.1").env("AEP_PORT", port.to_string());
     let mut reference = Program::start(&mut server);
-    assert!(reference.line().contains("listening"));
+    assert!(reference.expect_line().contains("listening"));
 
-    let publish = || cli.start("pub --type=run.started --session=s").rest().remove(0);
+    let publish = || cli.start("pub --type=run.started --session=s").read_remaining_lines().remove(0);
     let sent = [publish(), publish(), publish()];
     assert!(sent[2].contains(r#""seq":2"#), "{sent:?}");
-    assert_eq!(cli.start("tail --no-follow").rest(), sent);
-    assert_eq!(cli.start("tail --no-follow --from=s:0:0").rest(), sent[1..]);
+    assert_eq!(cli.start("tail --no-follow").read_remaining_lines(), sent);
+    assert_eq!(cli.start("tail --no-follow --from=s:0:0").read_remaining_lines(), sent[1..]);
     let mut tail = cli.start("tail --last=1 --ws -n=2");
-    assert_eq!(tail.line(), sent[2]);
+    assert_eq!(tail.expect_line(), sent[2]);
     let live = publish();
-    assert_eq!(tail.rest(), [live]);
+    assert_eq!(tail.read_remaining_lines(), [live]);
 }

@@ -20,16 +20,16 @@ enum Route {
 }
 
 /// A relay with compression, and possibly nginx in front of it.
-struct Site {
+struct Deployment {
     relay: Relay,
     url: String,
     nginx: Option<(Program, PathBuf)>,
     replayed: Vec<String>,
 }
 
-impl Site {
+impl Deployment {
     /// Returns a site for each route.
-    fn all() -> impl Iterator<Item = Self> {
+    fn for_each_route() -> impl Iterator<Item = Self> {
         require::program("nginx");
         [Route::Direct, Route::Nginx("1.1"), Route::Nginx("1.0")].into_iter().map(Self::start)
     }
@@ -38,19 +38,19 @@ impl Site {
         let relay = Relay::start(|options| {
             options.env("AEP_COMPRESSION", "on").env("AEP_HEARTBEAT", 1).env("AEP_CORES", 1);
         });
-        let replayed: Vec<String> = (0..50).map(|seq| sample(seq, 3)).collect();
+        let replayed: Vec<String> = (0..50).map(|seq| sample_event(seq, 3)).collect();
         relay.publish(&replayed);
         let mut site = Self { url: format!("http://{}", relay.address()), relay, nginx: None, replayed };
         if let Route::Nginx(version) = route {
             let address = free_address();
-            site.nginx = Some(nginx(address, site.relay.address(), version));
+            site.nginx = Some(start_nginx(address, site.relay.address(), version));
             site.url = format!("http://{address}");
         }
         site
     }
 
     /// Checks a client that subscribes with `from=all`. `next` returns the next event that the client has decoded.
-    fn check(&self, mut next: impl FnMut() -> String, join: impl FnOnce() -> Option<Program>) {
+    fn check_client(&self, mut next: impl FnMut() -> String, join: impl FnOnce() -> Option<Program>) {
         for event in &self.replayed {
             assert_eq!(&next(), event, "{}", self.url);
         }
@@ -62,12 +62,15 @@ impl Site {
                 (0..2).for_each(|_| assert_eq!(stream.next(), Some(Message::Comment("ping".into()))));
             } else if let Some(join) = join.take_if(|_| seq == 70) {
                 second = join();
-                second.iter_mut().for_each(|client| (0..seq).for_each(|_| drop(client.line())));
+                second.iter_mut().for_each(|client| (0..seq).for_each(|_| drop(client.expect_line())));
             }
-            let event = sample(seq, if seq == 85 { 3000 } else { 3 });
+            let event = sample_event(seq, if seq == 85 { 3000 } else { 3 });
             self.relay.publish(&[&event]);
             assert!(next() == event, "event {seq} from {}", self.url);
-            assert!(second.as_mut().is_none_or(|client| client.line() == event), "event {seq} of the second client");
+            assert!(
+                second.as_mut().is_none_or(|client| client.expect_line() == event),
+                "event {seq} of the second client"
+            );
         }
         let [input, output] =
             ["input", "output"].map(|side| self.relay.metric(&format!("compression_{side}_bytes"), ""));
@@ -77,13 +80,13 @@ impl Site {
     /// Checks a program that prints events, and that it ends without an error when the relay shuts down.
     fn check_program(mut self, command: impl Fn(&Self) -> Command) {
         let mut client = Program::start(&mut command(&self));
-        self.check(|| client.line(), || Some(Program::start(&mut command(&self))));
-        assert!(self.relay.term().success());
-        assert_eq!(client.rest(), [""; 0]);
+        self.check_client(|| client.expect_line(), || Some(Program::start(&mut command(&self))));
+        assert!(self.relay.terminate().success());
+        assert_eq!(client.read_remaining_lines(), [""; 0]);
     }
 }
 
-impl Drop for Site {
+impl Drop for Deployment {
     fn drop(&mut self) {
         if let Some((mut nginx, directory)) = self.nginx.take() {
             nginx.kill();
@@ -92,13 +95,13 @@ impl Drop for Site {
     }
 }
 
-fn sample(seq: u64, lines: u64) -> String {
+fn sample_event(seq: u64, lines: u64) -> String {
     let text: String = (0..lines).map(|line| format!("línea {} of the tool's output; ", line * seq)).collect();
     event("s", seq).data(&format!(r#"{{"text":"{text}"}}"#)).build()
 }
 
 /// Starts nginx with its own gzip enabled, as many sites have it.
-fn nginx(address: SocketAddr, relay: SocketAddr, version: &str) -> (Program, PathBuf) {
+fn start_nginx(address: SocketAddr, relay: SocketAddr, version: &str) -> (Program, PathBuf) {
     let directory = crate::support::scratch_directory("compression-nginx");
     let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of};")).concat();
     let pass = format!("proxy_pass http://{relay}; proxy_set_header Host $http_host;");
@@ -117,7 +120,7 @@ fn nginx(address: SocketAddr, relay: SocketAddr, version: &str) -> (Program, Pat
     (program, directory)
 }
 
-fn script(name: &str) -> PathBuf {
+fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop").join(name)
 }
 
@@ -125,7 +128,7 @@ fn script(name: &str) -> PathBuf {
 #[ignore = "needs nginx and curl"]
 fn curl_decodes_each_event_at_once() {
     require::program("curl");
-    for site in Site::all() {
+    for site in Deployment::for_each_route() {
         site.check_program(|site| {
             let pipeline = r#"set -o pipefail; curl -sSN --compressed "$0/stream?from=all" | sed -un 's/^data: //p'"#;
             let mut command = tool::command("bash", &site.relay);
@@ -137,10 +140,10 @@ fn curl_decodes_each_event_at_once() {
 
 fn check_node(client: &str) {
     require::program("node");
-    for site in Site::all() {
+    for site in Deployment::for_each_route() {
         site.check_program(|site| {
             let mut command = tool::command("node", &site.relay);
-            command.args(["--no-warnings", "--experimental-websocket"]).arg(script("compressed.mjs"));
+            command.args(["--no-warnings", "--experimental-websocket"]).arg(script_path("compressed.mjs"));
             command.args([client, &site.url]);
             command
         });
@@ -161,10 +164,10 @@ fn node_websocket_decodes_each_event_at_once() {
 
 fn check_python(client: &str) {
     let python = require::python(&["httpx", "requests", "websockets"]);
-    for site in Site::all() {
+    for site in Deployment::for_each_route() {
         site.check_program(|site| {
             let mut command = tool::command(&python, &site.relay);
-            command.args(["-B", "-X", "utf8"]).arg(script("compressed.py")).args([client, &site.url]);
+            command.args(["-B", "-X", "utf8"]).arg(script_path("compressed.py")).args([client, &site.url]);
             command
         });
     }
@@ -215,14 +218,17 @@ const BROWSER_CLIENTS: &str = r#"
 fn chromium_decodes_each_event_at_once() {
     let program = Chromium::find();
     let mut page: Option<Page> = None;
-    for site in Site::all() {
+    for site in Deployment::for_each_route() {
         let url = format!("{}/healthz", site.url);
         let page = page.get_or_insert_with(|| Page::open(&program, &site.relay, "about:blank"));
         page.visit(&url);
-        page.wait("the page has loaded", &format!("location.href === {url:?} && document.readyState === 'complete'"));
+        page.wait_until_true(
+            "the page has loaded",
+            &format!("location.href === {url:?} && document.readyState === 'complete'"),
+        );
         let kind = serde_json::from_str::<serde_json::Value>(&site.replayed[0]).unwrap()["type"].to_string();
         page.evaluate(&BROWSER_CLIENTS.replace("KIND", &kind));
-        site.check(|| page.evaluate("next()").as_str().unwrap().to_owned(), || None);
+        site.check_client(|| page.evaluate("next()").as_str().unwrap().to_owned(), || None);
         assert_eq!(page.evaluate("socket.extensions"), "permessage-deflate; client_no_context_takeover");
         assert_eq!(site.relay.metric("compressors", ""), 2, "both connections are compressed");
     }

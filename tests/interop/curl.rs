@@ -8,7 +8,7 @@ use crate::tool::{self, Program};
 
 /// Runs a line of shell; answers what it printed.
 #[track_caller]
-fn shell(relay: &Relay, line: &str, input: &[u8]) -> String {
+fn run_shell(relay: &Relay, line: &str, input: &[u8]) -> String {
     let mut command = tool::command("sh", relay);
     // `curl` reads no configuration of the user's.
     command
@@ -30,7 +30,7 @@ fn shell(relay: &Relay, line: &str, input: &[u8]) -> String {
 
 #[test]
 #[ignore = "needs curl"]
-fn a_stream_can_be_followed() {
+fn curl_follows_a_live_stream() {
     require::program("curl");
     let relay = Relay::start(|options| {
         options.token("sesame");
@@ -38,25 +38,25 @@ fn a_stream_can_be_followed() {
     let mut command = tool::command("curl", &relay);
     command.args(["-q", "-sNf", "-H", "Authorization: Bearer sesame", &format!("http://{}/stream", relay.address())]);
     let mut program = Program::start(&mut command);
-    assert_eq!([program.line(), program.line()], [": open", ""]);
+    assert_eq!([program.expect_line(), program.expect_line()], [": open", ""]);
     let mut relay = relay;
     for seq in 1..=3 {
         let sent = event("s", seq).build();
         relay.publish(&[&sent]);
-        let lines: Vec<String> = (0..4).map(|_| program.line()).collect();
+        let lines: Vec<String> = (0..4).map(|_| program.expect_line()).collect();
         assert_eq!(
             lines,
             [format!("id: s:0:{seq}"), "event: run.started".to_owned(), format!("data: {sent}"), String::new()]
         );
     }
-    assert_eq!(relay.term().code(), Some(0));
+    assert_eq!(relay.terminate().code(), Some(0));
     // The end of the body is clean: `curl` succeeds.
-    assert_eq!(program.rest(), [": shutting-down", ""]);
+    assert_eq!(program.read_remaining_lines(), [": shutting-down", ""]);
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn uploads_of_all_kinds_are_answered() {
+fn every_curl_upload_mode_gets_a_response() {
     require::program("curl");
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", 2_000_000);
@@ -77,26 +77,26 @@ fn uploads_of_all_kinds_are_answered() {
         "-H 'Content-Type: application/x-ndjson' --http2",
     ];
     for way in ways {
-        assert_eq!(shell(&relay, &format!("{post} {way}"), large.as_bytes()), accepted, "{way}");
+        assert_eq!(run_shell(&relay, &format!("{post} {way}"), large.as_bytes()), accepted, "{way}");
     }
     let over = "x".repeat(30_000_000);
     for way in ["-H 'Expect:'", "-H 'Transfer-Encoding: chunked' -H 'Expect:'", "--expect100-timeout 600"] {
-        let printed = shell(&relay, &format!("{post} -H 'Content-Type: application/json' {way}"), over.as_bytes());
+        let printed = run_shell(&relay, &format!("{post} -H 'Content-Type: application/json' {way}"), over.as_bytes());
         assert!(
             printed.starts_with(r#"{"error":"payload-too-large","#) && printed.ends_with(" 413"),
             "{way}: {printed}"
         );
     }
     let wrong = post.replace("$RELAY_TOKEN", "wrong");
-    assert_eq!(shell(&relay, &wrong, b"{}"), r#"{"error":"unauthorized"} 401"#);
+    assert_eq!(run_shell(&relay, &wrong, b"{}"), r#"{"error":"unauthorized"} 401"#);
 }
 
 #[test]
 #[ignore = "needs curl"]
 fn one_connection_serves_many_requests() {
     require::program("curl");
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let paths = ["events", "nowhere", "healthz", "events"].map(|path| format!("-o /dev/null $R/{path} ")).concat();
     let line = format!("curl -q -s -w '%{{http_code}} %{{num_connects}}\\n' {paths}");
-    assert_eq!(shell(&relay, &line, b""), "200 1\n404 0\n200 0\n200 0\n");
+    assert_eq!(run_shell(&relay, &line, b""), "200 1\n404 0\n200 0\n200 0\n");
 }

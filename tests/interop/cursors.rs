@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use self::site::{BODY_BYTES, Site};
+use self::site::{BODY_BYTES, RelaySite};
 use crate::support::*;
 
 /// The line that a client shows for a gap notice.
@@ -31,7 +31,7 @@ const BURST_EVENT_BYTES: usize = 30_000;
 
 /// What one client shows.
 #[derive(Debug, Clone)]
-struct View {
+struct ClientView {
     client: String,
     /// Whether the client has reported that its stream is live.
     is_live: bool,
@@ -40,84 +40,84 @@ struct View {
 }
 
 /// Two relays, their clients, and the lines that every client must show.
-struct Trial<F> {
-    sites: [Site; 2],
+struct FaultScenario<F> {
+    sites: [RelaySite; 2],
     views: F,
     expected: Vec<String>,
 }
 
 /// Puts clients through every fault. `connect` starts them, and returns a function that reads what they show.
-fn check_all_faults<F: FnMut() -> Vec<View>>(connect: impl FnOnce(&[Site]) -> F) {
-    let sites = ["off", "on"].map(Site::start);
-    let mut trial = Trial { views: connect(&sites), sites, expected: Vec::new() };
-    trial.wait("connecting", |view| view.is_live);
-    trial.cut_before_the_first_event();
+fn check_all_faults<F: FnMut() -> Vec<ClientView>>(connect: impl FnOnce(&[RelaySite]) -> F) {
+    let sites = ["off", "on"].map(RelaySite::start);
+    let mut trial = FaultScenario { views: connect(&sites), sites, expected: Vec::new() };
+    trial.wait_for_all_clients("connecting", |view| view.is_live);
+    trial.disconnect_before_first_event();
     trial.restart();
-    trial.stall();
+    trial.overflow_client_queues();
     trial.crash();
 }
 
-impl<F: FnMut() -> Vec<View>> Trial<F> {
-    fn cut_before_the_first_event(&mut self) {
-        let events = self.expect_events("cut", 0..3, 0);
+impl<F: FnMut() -> Vec<ClientView>> FaultScenario<F> {
+    fn disconnect_before_first_event(&mut self) {
+        let events = self.add_expected_events("cut", 0..3, 0);
         for site in &self.sites {
-            site.direct.down_during(|| site.proxied.down_during(|| site.relay.publish(&events)));
+            site.direct.simulate_outage(|| site.proxied.simulate_outage(|| site.relay.publish(&events)));
         }
-        self.check("a cut before the first event");
+        self.wait_for_expected_lines("a cut before the first event");
     }
 
     fn restart(&mut self) {
         for site in &mut self.sites {
-            site.direct.refuse();
-            assert!(site.relay.term().success());
+            site.direct.refuse_connections();
+            assert!(site.relay.terminate().success());
         }
         thread::sleep(DOWNTIME);
-        let events = self.expect_events("restart", 0..3, 0);
+        let events = self.add_expected_events("restart", 0..3, 0);
         self.sites.iter_mut().for_each(|site| site.restart(&events));
-        self.check("a restart");
+        self.wait_for_expected_lines("a restart");
     }
 
     /// Publishes until every client's queue has overflowed. The relay counts a replay for each such client.
-    fn stall(&mut self) {
+    fn overflow_client_queues(&mut self) {
         let clients = (self.views)().len() as u64 / 2;
-        let replays = |sites: &[Site; 2]| sites.each_ref().map(|site| site.relay.metric("replays", ""));
+        let replays = |sites: &[RelaySite; 2]| sites.each_ref().map(|site| site.relay.metric("replays", ""));
         let before = replays(&self.sites);
-        self.sites.iter().flat_map(Site::wires).for_each(|wire| wire.hold(true, true));
+        self.sites.iter().flat_map(RelaySite::fault_proxies).for_each(|wire| wire.hold_traffic(true, true));
         let (batch, mut published) = ((BODY_BYTES / BURST_EVENT_BYTES) as u64, 0);
         while replays(&self.sites).iter().zip(before).any(|(now, before)| now - before < clients) {
             assert!(published < 2000, "60 MB did not fill the clients' queues");
-            let events = self.expect_events("stall", published..published + batch, BURST_EVENT_BYTES);
+            let events = self.add_expected_events("stall", published..published + batch, BURST_EVENT_BYTES);
             self.sites.iter().for_each(|site| site.relay.publish(&events));
             published += batch;
         }
-        self.sites.iter().flat_map(Site::wires).for_each(|wire| wire.release());
-        self.check("a stall");
+        self.sites.iter().flat_map(RelaySite::fault_proxies).for_each(|wire| wire.release_traffic());
+        self.wait_for_expected_lines("a stall");
         let [plain, compressed] = self.sites.each_ref().map(|site| site.relay.metric("compression_input_bytes", ""));
         assert!(plain == 0 && compressed > 0, "only one relay compresses");
     }
 
     fn crash(&mut self) {
         self.expected.push(GAP.to_owned());
-        let events = self.expect_events("crash", 0..3, 0);
+        let events = self.add_expected_events("crash", 0..3, 0);
         for site in &mut self.sites {
-            site.direct.refuse();
+            site.direct.refuse_connections();
             site.relay.kill();
             site.restart(&events);
         }
-        self.check("kill -9");
+        self.wait_for_expected_lines("kill -9");
     }
 
     /// Returns new events with `padding` bytes that compress poorly, and adds them to the expected lines.
-    fn expect_events(&mut self, session: &str, seqs: Range<u64>, padding: usize) -> Vec<String> {
+    fn add_expected_events(&mut self, session: &str, seqs: Range<u64>, padding: usize) -> Vec<String> {
         self.expected.extend(seqs.clone().map(|seq| format!("{session} {seq}")));
-        seqs.map(|seq| event(session, seq).text("pad", &noise(seq, padding)).build()).collect()
+        seqs.map(|seq| event(session, seq).string_field("pad", &random_text(seq, padding)).build()).collect()
     }
 
     /// Waits until every client shows exactly the expected lines.
     #[track_caller]
-    fn check(&mut self, fault: &str) {
+    fn wait_for_expected_lines(&mut self, fault: &str) {
         let expected = self.expected.clone();
-        self.wait(fault, |view| {
+        self.wait_for_all_clients(fault, |view| {
             // The protocol allows events from before a restart to be repeated.
             let mut seen = HashSet::new();
             let lines: Vec<_> =
@@ -130,7 +130,7 @@ impl<F: FnMut() -> Vec<View>> Trial<F> {
     }
 
     #[track_caller]
-    fn wait(&mut self, fault: &str, is_done: impl Fn(&View) -> bool) {
+    fn wait_for_all_clients(&mut self, fault: &str, is_done: impl Fn(&ClientView) -> bool) {
         let deadline = Instant::now() + CLIENT_TIMEOUT;
         loop {
             let views = (self.views)();
@@ -146,7 +146,7 @@ impl<F: FnMut() -> Vec<View>> Trial<F> {
 }
 
 /// Returns `len` pseudo-random characters.
-fn noise(seed: u64, len: usize) -> String {
+fn random_text(seed: u64, len: usize) -> String {
     let words =
         std::iter::successors(Some(seed), |word| Some(word.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1)));
     STANDARD.encode(words.map(|word| (word >> 56) as u8).take(len / 4 * 3).collect::<Vec<u8>>())

@@ -23,23 +23,23 @@ fn change_networks() {
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_HOST", "0.0.0.0");
     });
-    let mut http = Http::to(format!("{OLD_NETWORK}:{}", relay.address().port()).parse().unwrap());
+    let mut http = Http::connect_to(format!("{OLD_NETWORK}:{}", relay.address().port()).parse().unwrap());
     http.send(upgrade_request(&relay, &[]));
     let mut old = Ws::accept(http);
-    old.text(r#"{"type":"hello","versions":["0.1"],"identity":{"agent":"coder","instance":"coder-1"}}"#);
-    assert_eq!(old.json()["type"], "hello");
-    old.text(event("s", 0).kind("attention.requested").build());
-    old.sync();
+    old.send_text(r#"{"type":"hello","versions":["0.1"],"identity":{"agent":"coder","instance":"coder-1"}}"#);
+    assert_eq!(old.read_json()["type"], "hello");
+    old.send_text(event("s", 0).kind("attention.requested").build());
+    old.sync_with_ping();
     change_address("delete");
 
-    let mut new = Ws::hello(&relay, "emitter", "coder");
+    let mut new = Ws::connect_as(&relay, "emitter", "coder");
     // The test's deadline is far shorter than the 90 seconds of the usual timeouts.
     wait_until("only the new connection remains, with the claim", || {
         let listed = relay.get("/connections").json();
         matches!(&listed["connections"].as_array().unwrap()[..], [only] if only["sessions"][0] == "s")
     });
     let (mut sender, answer) =
-        (Ws::hello(&relay, "consumer", "page"), command("control.attention.respond", "s").build());
-    sender.text(&answer);
+        (Ws::connect_as(&relay, "consumer", "page"), command("control.attention.respond", "s").build());
+    sender.send_text(&answer);
     new.expect(&[answer]);
 }

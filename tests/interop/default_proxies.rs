@@ -45,7 +45,7 @@ impl DefaultProxy {
             command
         });
         wait_until("Traefik has loaded its routes", || {
-            let mut http = Http::to(proxy.address());
+            let mut http = Http::connect_to(proxy.address());
             http.send(request("GET", "/healthz", &[], b""));
             http.read_through(b"\r\n").is_some_and(|status| status.starts_with(b"HTTP/1.1 200"))
         });
@@ -85,7 +85,7 @@ struct PlainStream(Http);
 
 impl PlainStream {
     fn open(proxy: &DefaultProxy, target: &str) -> Self {
-        let mut http = Http::to(proxy.address());
+        let mut http = Http::connect_to(proxy.address());
         // HTTP/1.0 keeps chunk framing out of the body.
         http.send(format!("GET {target} HTTP/1.0\r\nHost: {}\r\n\r\n", proxy.address()));
         let head = String::from_utf8(http.read_through(b"\r\n\r\n").expect("a response")).unwrap();
@@ -100,7 +100,7 @@ impl PlainStream {
 }
 
 /// Checks that each kind of output arrives although nothing follows it.
-fn check_nothing_is_held_back(start_proxy: fn(&Relay) -> DefaultProxy) {
+fn check_output_is_not_buffered(start_proxy: fn(&Relay) -> DefaultProxy) {
     let start = |heartbeat_seconds: u32| {
         let relay = Relay::start(|options| {
             options.env("AEP_COMPRESSION", "on").env("AEP_CORES", 1).env("AEP_COMPRESSORS", 1);
@@ -113,12 +113,12 @@ fn check_nothing_is_held_back(start_proxy: fn(&Relay) -> DefaultProxy) {
     let mut streams: Vec<PlainStream> = (0..40)
         .map(|index| {
             let filter = format!(r#"{{"session":["s{index}","all"]}}"#);
-            let mut stream = PlainStream::open(&proxy, &query("/stream", &[("filter", &filter)]));
+            let mut stream = PlainStream::open(&proxy, &path_with_query("/stream", &[("filter", &filter)]));
             stream.expect(": open");
             stream
         })
         .collect();
-    let padded = |session: &str, seq, len| event(session, seq).text("pad", &"x".repeat(len)).build();
+    let padded = |session: &str, seq, len| event(session, seq).string_field("pad", &"x".repeat(len)).build();
     for (seq, len) in [(1, 0), (2, 8000), (3, 100_000)] {
         let own: Vec<String> = (0..streams.len()).map(|index| padded(&format!("s{index}"), seq, len)).collect();
         relay.publish(&own);
@@ -126,7 +126,7 @@ fn check_nothing_is_held_back(start_proxy: fn(&Relay) -> DefaultProxy) {
         let shared = padded("all", seq, len);
         relay.publish(&[&shared]);
         streams.iter_mut().for_each(|stream| stream.expect(&shared));
-        let replay = query("/stream", &[("from", "all"), ("filter", r#"{"session":"all"}"#)]);
+        let replay = path_with_query("/stream", &[("from", "all"), ("filter", r#"{"session":"all"}"#)]);
         PlainStream::open(&proxy, &replay).expect(&shared);
     }
     assert!(relay.metric("compression_input_bytes", "") > 8_000_000, "the proxy asked for gzip");
@@ -139,12 +139,12 @@ fn check_nothing_is_held_back(start_proxy: fn(&Relay) -> DefaultProxy) {
 #[ignore = "needs caddy"]
 fn caddy_inflates_everything_that_the_relay_has_written() {
     require::program("caddy");
-    check_nothing_is_held_back(DefaultProxy::caddy);
+    check_output_is_not_buffered(DefaultProxy::caddy);
 }
 
 #[test]
 #[ignore = "needs traefik"]
 fn traefik_inflates_everything_that_the_relay_has_written() {
     require::program("traefik");
-    check_nothing_is_held_back(DefaultProxy::traefik);
+    check_output_is_not_buffered(DefaultProxy::traefik);
 }

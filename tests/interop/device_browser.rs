@@ -39,7 +39,7 @@ try {
 #[ignore = "needs Chromium"]
 fn a_page_from_another_origin_registers_devices_and_makes_a_call() {
     let program = Chromium::find();
-    let directory = crate::support::scratch("device-browser").display().to_string();
+    let directory = crate::support::scratch_path("device-browser").display().to_string();
     let relay = Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", &directory);
     });

@@ -13,11 +13,11 @@ use serde_json::{Value, json};
 use tungstenite::{Message, WebSocket};
 
 use crate::chromium::Chromium;
-use crate::support::wait::wait_within;
+use crate::support::wait::wait_with_timeout;
 use crate::support::{Relay, require};
 
 /// A browser takes its time to start, and a page seconds to come back.
-const PATIENCE: Duration = Duration::from_secs(90);
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A tab of a browser of its own.
 #[derive(Debug)]
@@ -38,13 +38,13 @@ impl Page {
     pub fn open(program: &Path, relay: &Relay, url: &str) -> Self {
         let browser = Chromium::open(program, relay, "about:blank");
         let mut devtools = None;
-        wait_within(PATIENCE, "the browser opens its DevTools", || {
-            devtools = browser.devtools();
+        wait_with_timeout(BROWSER_TIMEOUT, "the browser opens its DevTools", || {
+            devtools = browser.devtools_endpoint();
             devtools.is_some()
         });
         let (port, path) = devtools.unwrap();
         let stream = TcpStream::connect(("127.0.0.1", port)).expect("DevTools listen");
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(BROWSER_TIMEOUT)).unwrap();
         let (socket, _) = tungstenite::client(format!("ws://127.0.0.1:{port}{path}"), stream).expect("DevTools answer");
         let mut page = Self {
             socket,
@@ -120,22 +120,22 @@ impl Page {
     #[track_caller]
     pub fn visit(&mut self, url: &str) {
         self.call("Security.setIgnoreCertificateErrors", json!({"ignore": true}));
-        self.replace_document("Page.navigate", json!({"url": url}));
+        self.navigate_and_wait("Page.navigate", json!({"url": url}));
     }
 
     #[track_caller]
     pub fn reload(&mut self) {
-        self.replace_document("Page.reload", json!({}));
+        self.navigate_and_wait("Page.reload", json!({}));
     }
 
     /// Calls a method that navigates, and waits until the new document has loaded.
     #[track_caller]
-    fn replace_document(&mut self, method: &str, parameters: Value) {
+    fn navigate_and_wait(&mut self, method: &str, parameters: Value) {
         // The round trip reads the events of the current document, which could be mistaken for those of the new one.
         self.evaluate("0");
         let before = self.documents;
         self.call(method, parameters);
-        wait_within(PATIENCE, "the new document loads", || {
+        wait_with_timeout(BROWSER_TIMEOUT, "the new document loads", || {
             self.call("Browser.getVersion", json!({}));
             self.documents > before && self.is_loaded
         });
@@ -145,7 +145,7 @@ impl Page {
     #[track_caller]
     pub fn press_to_reload(&mut self, selector: &str) {
         let expression = format!("document.querySelector({}).click()", json!(selector));
-        self.replace_document("Runtime.evaluate", json!({"expression": expression}));
+        self.navigate_and_wait("Runtime.evaluate", json!({"expression": expression}));
     }
 
     #[track_caller]
@@ -182,9 +182,9 @@ impl Page {
 
     /// Waits until an expression is true. A page that is being loaded may not know its words yet.
     #[track_caller]
-    pub fn wait(&mut self, what: &str, expression: &str) {
+    pub fn wait_until_true(&mut self, what: &str, expression: &str) {
         let expression = format!("(() => {{ try {{ return !!({expression}) }} catch {{ return false }} }})()");
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + BROWSER_TIMEOUT;
         while self.evaluate(&expression) != true {
             if Instant::now() > end {
                 let text = self.evaluate("document.body.innerText");
@@ -200,13 +200,13 @@ impl Page {
 
     /// Waits until an element shows this text.
     #[track_caller]
-    pub fn wait_for(&mut self, selector: &str, text: &str) {
+    pub fn wait_for_text(&mut self, selector: &str, text: &str) {
         let shows = format!(
             "[...document.querySelectorAll({})].some((one) => one.checkVisibility() && one.textContent.includes({}))",
             json!(selector),
             json!(text)
         );
-        self.wait(&format!("{selector} with {text:?}"), &shows);
+        self.wait_until_true(&format!("{selector} with {text:?}"), &shows);
     }
 
     /// Presses the first element of that kind that shows this text, once there is one.
@@ -219,12 +219,12 @@ impl Page {
             json!(selector),
             json!(text)
         );
-        self.wait(&format!("{selector} with {text:?}"), &click);
+        self.wait_until_true(&format!("{selector} with {text:?}"), &click);
     }
 
     /// Types into what has the focus, in place of what is there, and ends with Enter.
     #[track_caller]
-    pub fn enter(&mut self, text: &str) {
+    pub fn type_and_submit(&mut self, text: &str) {
         self.evaluate("document.activeElement.select()");
         self.call("Input.insertText", json!({"text": text}));
         for kind in ["keyDown", "keyUp"] {
@@ -235,7 +235,7 @@ impl Page {
 
     /// Saves wide, narrow, light and dark screenshots of the page in `target/ci/`, and checks each layout with axe-core.
     #[track_caller]
-    pub fn inspect(&mut self, name: &str) {
+    pub fn screenshot_and_audit(&mut self, name: &str) {
         let axe = fs::read_to_string(require::variable("AEP_AXE", "axe-core")).expect("AEP_AXE names a script");
         self.evaluate(&format!("{axe};0"));
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("ci");
@@ -263,7 +263,7 @@ impl Page {
     }
 
     /// What the browser complained of since it was asked last: console, exceptions, policy, requests that failed.
-    pub fn complaints(&mut self) -> Vec<String> {
+    pub fn take_browser_errors(&mut self) -> Vec<String> {
         // Whatever was said before this answer has been heard with it.
         self.evaluate("0");
         std::mem::take(&mut self.complaints)

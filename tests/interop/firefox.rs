@@ -37,7 +37,8 @@ impl Firefox {
         let driver = command.spawn().expect("geckodriver starts");
         let mut firefox = Self { driver, address, session: String::new(), home, proxy: free_address() };
         wait_until("geckodriver listens", || TcpStream::connect(firefox.address).is_ok());
-        let options = json!({"binary": binary(), "args": ["-headless"], "prefs": firefox.offline_preferences()});
+        let options =
+            json!({"binary": firefox_executable(), "args": ["-headless"], "prefs": firefox.offline_preferences()});
         let session = firefox.post("", &json!({"capabilities": {"alwaysMatch": {"moz:firefoxOptions": options}}}));
         firefox.session = format!("/{}", session["sessionId"].as_str().unwrap());
         firefox.post("/url", &json!({"url": url}));
@@ -107,7 +108,7 @@ impl Drop for Firefox {
 }
 
 /// Returns Firefox's executable. conda-forge puts only a launcher script on the path, which geckodriver refuses.
-fn binary() -> PathBuf {
+fn firefox_executable() -> PathBuf {
     let launcher = require::program("firefox");
     Some(launcher.with_file_name("FirefoxApp/firefox")).filter(|path| path.is_file()).unwrap_or(launcher)
 }

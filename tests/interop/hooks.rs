@@ -2,19 +2,19 @@
 
 mod agents;
 mod backlog;
-mod cards;
-mod endings;
 mod holds;
 mod install;
 mod interactive;
 mod mapping;
 mod presence;
 mod proxy;
+mod question_content;
 mod questions;
-mod reactions;
-mod refusals;
-mod simulated;
+mod rejected_events;
+mod session_end;
+mod simulated_agent;
 mod team;
+mod user_reactions;
 
 use std::fs;
 use std::io::Write;
@@ -35,9 +35,9 @@ pub const PATIENT: &str = "--timeout=15s";
 pub const ONLY_IN_TERMINAL: &str = "The agent takes this answer only in its terminal.";
 
 /// A temporary home directory.
-pub struct Home(pub PathBuf);
+pub struct TempHome(pub PathBuf);
 
-impl Home {
+impl TempHome {
     pub fn new() -> Self {
         let path = crate::support::scratch_directory("home directory");
         Self(path)
@@ -57,16 +57,16 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for TempHome {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 /// A running hook.
-struct Hook(Child);
+struct HookProcess(Child);
 
-impl Hook {
+impl HookProcess {
     fn start(command: &mut Command, input: &str) -> Self {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // A hook with invalid flags does not read its input.
@@ -97,44 +97,44 @@ impl Hook {
 }
 
 /// An agent's machine and a relay that validates strictly.
-struct Setup {
+struct HookFixture {
     agent: &'static str,
-    home: Home,
+    home: TempHome,
     relay: Relay,
     /// The relay's port, which stays reserved while the relay is down.
     port: u16,
 }
 
-impl Setup {
+impl HookFixture {
     fn new(agent: &'static str) -> Self {
-        Self::with(agent, |options| {
+        Self::with_options(agent, |options| {
             options.token(TOKEN);
         })
     }
 
-    fn with(agent: &'static str, configure: impl FnOnce(&mut Options)) -> Self {
+    fn with_options(agent: &'static str, configure: impl FnOnce(&mut Options)) -> Self {
         let port = free_port();
         let relay = Relay::start(|options| {
             configure(options.env("AEP_VALIDATE", "strict").env("AEP_PORT", port));
         });
-        Self { agent, home: Home::new(), relay, port }
+        Self { agent, home: TempHome::new(), relay, port }
     }
 
-    fn command(&self, flags: &[&str]) -> Command {
+    fn hook_command(&self, flags: &[&str]) -> Command {
         let url = format!("--url=http://{}", self.relay.address());
         let mut command = self.home.aep_relay(&["hook", self.agent, &url, PATIENT]);
         command.args(flags).env("AEP_TOKEN", TOKEN);
         command
     }
 
-    fn start(&self, input: &Value, flags: &[&str]) -> Hook {
-        Hook::start(&mut self.command(flags), &input.to_string())
+    fn start_hook(&self, input: &Value, flags: &[&str]) -> HookProcess {
+        HookProcess::start(&mut self.hook_command(flags), &input.to_string())
     }
 
     /// Runs a hook that asks nothing, and must print nothing.
     #[track_caller]
-    fn run(&self, input: &Value, flags: &[&str]) {
-        assert_eq!(self.start(input, flags).finish(), ["", ""], "{input}");
+    fn run_hook(&self, input: &Value, flags: &[&str]) {
+        assert_eq!(self.start_hook(input, flags).finish(), ["", ""], "{input}");
     }
 
     /// Returns the retained events that hooks have published.
@@ -143,42 +143,42 @@ impl Setup {
         all.iter().map(Message::json).filter(|event| event["seq"].is_u64()).collect()
     }
 
-    fn types(&self) -> Vec<String> {
+    fn event_types(&self) -> Vec<String> {
         self.events().iter().map(|event| event["type"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Starts a hook that asks a question, and returns it with the question once that is published.
     #[track_caller]
-    fn ask(&self, input: &Value, flags: &[&str]) -> (Hook, Value) {
+    fn ask_question(&self, input: &Value, flags: &[&str]) -> (HookProcess, Value) {
         let mut questions = Sse::subscribe(&self.relay, &[("filter", r#"{"type":"attention.requested"}"#)]);
-        (self.start(input, flags), questions.message().json())
+        (self.start_hook(input, flags), questions.next_message().json())
     }
 
     /// Sends an answer, and returns the acknowledgement or the relay's error.
-    fn respond(&self, question: &Value, answer: &Value) -> Value {
+    fn try_answer(&self, question: &Value, answer: &Value) -> Value {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let mut ws = Ws::consumer(&self.relay, r#"{"type":["control.accepted","control.rejected"]}"#);
+        let mut ws = Ws::connect_consumer(&self.relay, r#"{"type":["control.accepted","control.rejected"]}"#);
         let id = format!("answer-{}", NEXT.fetch_add(1, Ordering::Relaxed));
         let respond = command("control.attention.respond", question["session"].as_str().unwrap()).id(&id);
         let data = json!({ "answer": answer }).to_string();
-        ws.text(respond.text("subject", question["id"].as_str().unwrap()).data(&data).build());
-        std::iter::repeat_with(|| ws.json()).find(|reply| reply["cause"] == id).unwrap()
+        ws.send_text(respond.string_field("subject", question["id"].as_str().unwrap()).data(&data).build());
+        std::iter::repeat_with(|| ws.read_json()).find(|reply| reply["cause"] == id).unwrap()
     }
 
     #[track_caller]
     fn answer(&self, question: &Value, answer: &Value) {
-        let reply = self.respond(question, answer);
+        let reply = self.try_answer(question, answer);
         assert_eq!(reply["type"], "control.accepted", "{reply}");
     }
 
     /// Returns the file of unsent events, if there is one.
-    fn backlog(&self) -> Option<PathBuf> {
+    fn backlog_path(&self) -> Option<PathBuf> {
         let files = fs::read_dir(self.home.0.join(".local/state/aep-relay/backlog")).ok()?;
         files.map(|file| file.unwrap().path()).find(|path| path.extension().is_some_and(|name| name == "events"))
     }
 
     /// Starts a new relay on the port of one that was killed.
-    fn restart(&mut self, configure: impl FnOnce(&mut Options)) {
+    fn restart_relay(&mut self, configure: impl FnOnce(&mut Options)) {
         let port = self.port;
         self.relay = Relay::start(|options| configure(options.token(TOKEN).env("AEP_PORT", port)));
     }
@@ -191,33 +191,35 @@ impl Setup {
 }
 
 /// Returns a payload of the session `s`.
-fn hook(name: &str, mut members: Value) -> Value {
+fn hook_input(name: &str, mut members: Value) -> Value {
     (members["hook_event_name"], members["session_id"]) = (name.into(), "s".into());
     members
 }
 
-fn permission(command: &str) -> Value {
-    hook("PermissionRequest", json!({"tool_name": "Bash", "tool_input": {"command": command}}))
+fn permission_request(command: &str) -> Value {
+    hook_input("PermissionRequest", json!({"tool_name": "Bash", "tool_input": {"command": command}}))
 }
 
 #[test]
 fn no_failure_blocks_the_agent_or_decides_for_it() {
-    let setup = Setup::new("claude-code");
+    let setup = HookFixture::new("claude-code");
     let closed = format!("--url=http://{}", free_address());
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = format!("--url=http://{}", silent.local_addr().unwrap());
-    for input in [permission("ls"), hook("PreToolUse", json!({"tool_name": "Bash"}))] {
-        setup.start(&input, &[&closed]).expect_no_decision("does not answer");
-        setup.start(&input, &[&silent, "--timeout=300ms"]).expect_no_decision("gave up after 300 ms");
-        Hook::start(setup.command(&[]).env("AEP_TOKEN", "wrong"), &input.to_string()).expect_no_decision("401");
+    for input in [permission_request("ls"), hook_input("PreToolUse", json!({"tool_name": "Bash"}))] {
+        setup.start_hook(&input, &[&closed]).expect_no_decision("does not answer");
+        setup.start_hook(&input, &[&silent, "--timeout=300ms"]).expect_no_decision("gave up after 300 ms");
+        HookProcess::start(setup.hook_command(&[]).env("AEP_TOKEN", "wrong"), &input.to_string())
+            .expect_no_decision("401");
     }
-    let input = permission("ls");
-    setup.start(&input, &["--capture=all"]).expect_no_decision("--capture");
-    setup.start(&input, &["--no-such-flag"]).expect_no_decision("--no-such-flag");
-    setup.start(&input, &["--token-file=missing"]).expect_no_decision("missing");
-    Hook::start(setup.command(&[]).env("HOME", "/dev/null"), &input.to_string()).expect_no_decision("XDG_STATE_HOME");
+    let input = permission_request("ls");
+    setup.start_hook(&input, &["--capture=all"]).expect_no_decision("--capture");
+    setup.start_hook(&input, &["--no-such-flag"]).expect_no_decision("--no-such-flag");
+    setup.start_hook(&input, &["--token-file=missing"]).expect_no_decision("missing");
+    HookProcess::start(setup.hook_command(&[]).env("HOME", "/dev/null"), &input.to_string())
+        .expect_no_decision("XDG_STATE_HOME");
     for arguments in [&["hook"][..], &["hook", "cursor", &closed], &["--cores", "1", "hook", "codex", &closed]] {
-        Hook::start(&mut setup.home.aep_relay(arguments), "").expect_no_decision("aep-relay");
+        HookProcess::start(&mut setup.home.aep_relay(arguments), "").expect_no_decision("aep-relay");
     }
     for (input, explanation) in [
         ("", "not valid JSON"),
@@ -226,30 +228,30 @@ fn no_failure_blocks_the_agent_or_decides_for_it() {
         ("[]", "hook_event_name"),
         (r#"{"hook_event_name":"Stop","session_id":7}"#, "session_id"),
     ] {
-        Hook::start(&mut setup.command(&[]), input).expect_no_decision(explanation);
+        HookProcess::start(&mut setup.hook_command(&[]), input).expect_no_decision(explanation);
     }
-    let mut endless = setup.command(&["--timeout=300ms"]);
+    let mut endless = setup.hook_command(&["--timeout=300ms"]);
     let mut child = endless.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let _open = child.stdin.take();
-    Hook(child).expect_no_decision("the input did not end");
-    assert_eq!(setup.types(), [""; 0]);
+    HookProcess(child).expect_no_decision("the input did not end");
+    assert_eq!(setup.event_types(), [""; 0]);
     assert_eq!(setup.home.aep_relay(&["hook", "install", "cursor"]).output().unwrap().status.code(), Some(2));
 }
 
 #[test]
 fn concurrent_hooks_arrive_in_the_order_of_their_sequence_numbers() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let mut stream = Sse::open(&setup.relay, "/stream");
-    setup.run(&hook("SessionStart", json!({"source": "startup"})), &[]);
-    let call = |number: u32| hook("PreToolUse", json!({"tool_name": "Bash", "tool_use_id": number.to_string()}));
-    let hooks: Vec<Hook> = (0..16).map(|number| setup.start(&call(number), &[])).collect();
+    setup.run_hook(&hook_input("SessionStart", json!({"source": "startup"})), &[]);
+    let call = |number: u32| hook_input("PreToolUse", json!({"tool_name": "Bash", "tool_use_id": number.to_string()}));
+    let hooks: Vec<HookProcess> = (0..16).map(|number| setup.start_hook(&call(number), &[])).collect();
     hooks.into_iter().for_each(|hook| assert_eq!(hook.finish(), ["", ""]));
     for seq in 0..=16 {
-        let event = stream.message().json();
+        let event = stream.next_message().json();
         assert_eq!((&event["epoch"], &event["seq"]), (&Value::Null, &seq.into()));
     }
     // Without its state, the hook must not reuse a position.
     fs::remove_dir_all(setup.home.0.join(".local")).unwrap();
-    setup.run(&call(16), &[]);
-    assert!(stream.message().json()["epoch"].as_u64() > Some(0));
+    setup.run_hook(&call(16), &[]);
+    assert!(stream.next_message().json()["epoch"].as_u64() > Some(0));
 }

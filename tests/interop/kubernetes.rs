@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::program::{expect_success, signal};
-use crate::support::wait::wait_within;
+use crate::support::wait::wait_with_timeout;
 use crate::support::*;
 use crate::{namespace, python};
 
@@ -50,10 +50,10 @@ impl Pod {
         let pod = Self { spec: template["spec"].clone(), root };
         assert_eq!(pod.address(&service["ports"][0]["targetPort"]), pod.address(&"http".into()));
         for mount in pod.container()["volumeMounts"].as_array().unwrap() {
-            fs::create_dir(pod.path(mount["mountPath"].as_str().unwrap())).unwrap();
+            fs::create_dir(pod.host_path(mount["mountPath"].as_str().unwrap())).unwrap();
         }
         for key in ["token", "admin-token"] {
-            fs::write(pod.path(&format!("/secrets/{key}")), format!("secret-{key}")).unwrap();
+            fs::write(pod.host_path(&format!("/secrets/{key}")), format!("secret-{key}")).unwrap();
         }
         pod
     }
@@ -62,7 +62,7 @@ impl Pod {
         &self.spec["containers"][0]
     }
 
-    fn path(&self, inside: &str) -> String {
+    fn host_path(&self, inside: &str) -> String {
         format!("{}{inside}", self.root.display())
     }
 
@@ -78,7 +78,7 @@ impl Pod {
         command.env_clear().current_dir(&self.root).stdout(Stdio::null());
         for variable in self.container()["env"].as_array().unwrap() {
             let value = match variable["value"].as_str() {
-                Some(path) if path.starts_with('/') => self.path(path),
+                Some(path) if path.starts_with('/') => self.host_path(path),
                 Some(value) => value.replace("//nats:", "//127.0.0.1:"),
                 None => "aep-relay-5d8f7c9b64-x2k4q".to_owned(),
             };
@@ -87,14 +87,14 @@ impl Pod {
         // In a pod, the relay derives this from the limit of its cgroup.
         assert_eq!(self.container()["resources"]["limits"]["memory"], "1Gi");
         command.env("AEP_MEMORY", "768MiB");
-        Process(command.stderr(File::create(self.path("/log")).unwrap()).spawn().unwrap())
+        Process(command.stderr(File::create(self.host_path("/log")).unwrap()).spawn().unwrap())
     }
 
     /// Sends a request with the pod's address as `Host`, and returns its connection.
     fn send(&self, port_name: &Value, line: &str, headers: &[(&str, &str)], body: &str) -> Http {
         let address = self.address(port_name);
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        let mut http = Http::to(address);
+        let mut http = Http::connect_to(address);
         http.send(format!(
             "{line} HTTP/1.1\r\nHost: {address}\r\n{headers}Content-Length: {}\r\n\r\n{body}",
             body.len()
@@ -102,45 +102,45 @@ impl Pod {
         http
     }
 
-    fn passes(&self, probe: &str) -> bool {
+    fn passes_probe(&self, probe: &str) -> bool {
         let get = &self.container()[probe]["httpGet"];
         let line = format!("GET {}", get["path"].as_str().unwrap());
         TcpStream::connect(self.address(&get["port"])).is_ok()
-            && self.send(&get["port"], &line, &[], "").response().status == 200
+            && self.send(&get["port"], &line, &[], "").read_response().status == 200
     }
 
     fn publish(&self, event: &str) {
         let headers = [TOKEN, ("Content-Type", "application/json")];
-        assert_eq!(self.send(&"http".into(), "POST /events", &headers, event).response().status, 202);
+        assert_eq!(self.send(&"http".into(), "POST /events", &headers, event).read_response().status, 202);
     }
 
     /// Starts the pod, stops it as Kubernetes would, and checks that its successor has its events.
-    fn roll(&self) {
-        let events = numbered("s", 0..2);
+    fn check_rolling_restart(&self) {
+        let events = numbered_events("s", 0..2);
         let mut relay = self.start();
         for probe in ["startupProbe", "readinessProbe", "livenessProbe"] {
-            wait_until(probe, || self.passes(probe));
+            wait_until(probe, || self.passes_probe(probe));
         }
-        assert_eq!(self.send(&"admin".into(), "GET /metrics", &[ADMIN_TOKEN], "").response().status, 200);
+        assert_eq!(self.send(&"admin".into(), "GET /metrics", &[ADMIN_TOKEN], "").read_response().status, 200);
         let mut stream = Sse::accept(self.send(&"http".into(), "GET /stream", &[TOKEN], "")).0;
         self.publish(&events[0]);
-        let log = fs::read_to_string(self.path("/log")).unwrap();
+        let log = fs::read_to_string(self.host_path("/log")).unwrap();
         // NATS's default message size is not the manifest's concern.
         assert!(log.lines().all(|line| !line.contains("\"WARN\"") || line.contains("max_payload")), "{log}");
 
         signal(relay.0.id(), "TERM");
-        wait_until("the readiness probe fails", || !self.passes("readinessProbe"));
-        assert!(self.passes("livenessProbe"));
+        wait_until("the readiness probe fails", || !self.passes_probe("readinessProbe"));
+        assert!(self.passes_probe("livenessProbe"));
         // The service may still send new connections to the pod.
         self.publish(&events[1]);
         stream.expect(&events);
         let grace = Duration::from_secs(self.spec["terminationGracePeriodSeconds"].as_u64().unwrap());
-        wait_within(grace, "the relay exits before it is killed", || relay.0.try_wait().unwrap().is_some());
+        wait_with_timeout(grace, "the relay exits before it is killed", || relay.0.try_wait().unwrap().is_some());
         assert!(relay.0.wait().unwrap().success());
 
         let _successor = self.start();
-        wait_until("the next pod is ready", || self.passes("readinessProbe"));
-        let history = self.send(&"http".into(), "GET /history", &[TOKEN], "").response().json();
+        wait_until("the next pod is ready", || self.passes_probe("readinessProbe"));
+        let history = self.send(&"http".into(), "GET /history", &[TOKEN], "").read_response().json();
         assert_eq!(history["sessions"][0]["events"], 2);
     }
 }
@@ -156,12 +156,12 @@ fn the_manifests_are_valid_and_their_pods_start_pass_their_probes_and_stop_witho
 /// Runs in a network namespace, because the manifests listen on fixed ports of all interfaces.
 fn run_pods() {
     namespace::assert_isolated();
-    Pod::generate(&[]).roll();
+    Pod::generate(&[]).check_rolling_restart();
     let pod = Pod::generate(&["--cluster"]);
     let mut nats = Command::new(require::program("nats-server"));
-    nats.args(["-js", "--addr", "127.0.0.1", "--store_dir", &pod.path("/nats")]).stderr(Stdio::null());
+    nats.args(["-js", "--addr", "127.0.0.1", "--store_dir", &pod.host_path("/nats")]).stderr(Stdio::null());
     let _nats = Process(nats.spawn().unwrap());
     wait_until("NATS listens", || TcpStream::connect("127.0.0.1:4222").is_ok());
-    pod.roll();
+    pod.check_rolling_restart();
     fs::remove_dir_all(&pod.root).unwrap();
 }

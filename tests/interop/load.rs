@@ -22,7 +22,7 @@ fn aep_load(arguments: &str, address: SocketAddr) -> (Option<i32>, Value) {
 }
 
 /// Starts a relay whose heartbeats come within the shortened timeouts of the tests' HAProxy.
-fn relay() -> Relay {
+fn start_relay() -> Relay {
     Relay::start(|options| {
         options.env("AEP_HEARTBEAT", 1);
     })
@@ -30,7 +30,7 @@ fn relay() -> Relay {
 
 /// Runs a busy publisher, which exceeds nginx's 1,000 requests per connection, and one that is idle for longer than
 /// the tests' HAProxy allows.
-fn check(proxy: SocketAddr) {
+fn check_load_through_proxy(proxy: SocketAddr) {
     let seconds = std::env::var("TEST_LOAD_SECONDS").map_or(8, |seconds| seconds.parse().unwrap());
     thread::scope(|scope| {
         for (rate, publish) in [(150.0, "http"), (0.15, "http"), (20.0, "ws")] {
@@ -52,26 +52,26 @@ fn check(proxy: SocketAddr) {
 #[ignore = "needs nginx and HAProxy"]
 fn aep_load_runs_through_nginx_and_haproxy() {
     proxies::require_tools();
-    let relay = relay();
+    let relay = start_relay();
     // WebSocket pings need the generated timeouts.
-    let nginx = proxies::nginx(&relay, &[("timeout 5s", "timeout 120s")]);
-    let proxies = [nginx, proxies::haproxy(&relay, &[("tunnel 5s", "tunnel 120s")])];
-    check_all(proxies.each_ref().map(|proxy| proxy.address));
+    let nginx = proxies::start_nginx(&relay, &[("timeout 5s", "timeout 120s")]);
+    let proxies = [nginx, proxies::start_haproxy(&relay, &[("tunnel 5s", "tunnel 120s")])];
+    check_proxies_in_parallel(proxies.each_ref().map(|proxy| proxy.address));
 }
 
 #[test]
 #[ignore = "needs caddy and traefik"]
 fn aep_load_runs_through_caddy_and_traefik() {
     require::programs(&["caddy", "traefik"]);
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let proxies = [DefaultProxy::caddy(&relay), DefaultProxy::traefik(&relay)];
-    check_all(proxies.each_ref().map(DefaultProxy::address));
+    check_proxies_in_parallel(proxies.each_ref().map(DefaultProxy::address));
 }
 
-fn check_all(proxies: [SocketAddr; 2]) {
+fn check_proxies_in_parallel(proxies: [SocketAddr; 2]) {
     thread::scope(|scope| {
         for proxy in proxies {
-            scope.spawn(move || check(proxy));
+            scope.spawn(move || check_load_through_proxy(proxy));
         }
     });
 }
@@ -80,15 +80,15 @@ fn check_all(proxies: [SocketAddr; 2]) {
 #[ignore = "needs network namespaces and tc"]
 fn a_saturated_link_is_named_as_the_bottleneck() {
     require::program("tc");
-    namespace::run(saturated_link);
+    namespace::run(check_saturated_link);
 }
 
-fn saturated_link() {
+fn check_saturated_link() {
     namespace::assert_isolated();
     expect_success(Command::new("ip").args("link set lo mtu 1500".split(' ')));
     // The queue is long enough to drop nothing, because aep-load ignores lost segments on loopback.
     expect_success(Command::new("tc").args("qdisc add dev lo root tbf rate 2mbit burst 4kb latency 10s".split(' ')));
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     // Ten consumers need 4 Mbit/s.
     let (status, report) =
         aep_load("fanout --consumers 10 --size 2500 --rate 20 --duration 2s --p99 500ms", relay.address());

@@ -14,8 +14,9 @@ mod admin;
 #[cfg(feature = "client")]
 mod agents;
 mod browser;
+mod cargo_runner;
 mod chromium;
-mod clock;
+mod clock_jumps;
 #[cfg(feature = "client")]
 mod codex;
 #[cfg(feature = "client")]
@@ -29,9 +30,9 @@ mod default_proxies;
 mod device_browser;
 mod devtools;
 mod firefox;
-mod hang;
 #[cfg(feature = "client")]
 mod hooks;
+mod hung_core;
 #[cfg(all(feature = "client", feature = "cluster"))]
 mod kubernetes;
 #[cfg(all(feature = "client", feature = "load-generator"))]
@@ -47,7 +48,6 @@ mod promtool;
 mod proxies;
 mod python;
 mod reference;
-mod runner;
 mod schemas;
 #[cfg(feature = "client")]
 mod setup;

@@ -20,7 +20,8 @@ pub fn run(body: fn()) {
     };
     // Only root may create a network namespace without a user namespace.
     let flags = ["-n", "-rn"].into_iter().find(works);
-    let flags = require::present("network namespaces", "install util-linux and iproute2, and run as root", flags);
+    let flags =
+        require::unwrap_or_explain("network namespaces", "install util-linux and iproute2, and run as root", flags);
     subprocess::run(&wrapper(flags), body);
 }
 

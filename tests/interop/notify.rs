@@ -15,9 +15,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::hooks::{Home, TOKEN};
+use crate::hooks::{TOKEN, TempHome};
 use crate::python;
-use crate::support::wait::wait_within;
+use crate::support::wait::wait_with_timeout;
 use crate::support::*;
 use crate::tool::Program;
 
@@ -25,15 +25,15 @@ const SECRET: &str = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
 const NEXT_SECRET: &str = "whsec_ZmVkY2JhOTg3NjU0MzIxMGZlZGNiYTk4NzY1NDMyMTA=";
 
 /// A running `aep-relay notify`, which is killed when dropped.
-pub struct Notify {
+pub struct NotifyProcess {
     child: Child,
     log: PathBuf,
 }
 
-impl Notify {
+impl NotifyProcess {
     /// Starts the command, and waits until it is subscribed.
     pub fn start(relay: &Relay, to: &str, arguments: &[&str]) -> Self {
-        let log = scratch("notify.log");
+        let log = scratch_path("notify.log");
         let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
         command.env_clear().env("AEP_URL", format!("http://{}", relay.address())).env("AEP_NOTIFY_TO", to);
         command.env("AEP_TOKEN", relay.token().unwrap()).env("AEP_NOTIFY_SECRET", format!("{SECRET} {NEXT_SECRET}"));
@@ -57,7 +57,7 @@ impl Notify {
     }
 }
 
-impl Drop for Notify {
+impl Drop for NotifyProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -73,13 +73,13 @@ pub struct Ntfy {
 
 impl Ntfy {
     pub fn start(address: SocketAddr) -> Self {
-        let config = scratch("ntfy.yml");
+        let config = scratch_path("ntfy.yml");
         let settings = json!({
             "listen-http": address.to_string(),
             "log-level": "error",
             "visitor-request-limit-burst": 100_000,
             // With its cache in memory, ntfy answers 500 if a poll and a message come at the same time.
-            "cache-file": scratch("ntfy.db"),
+            "cache-file": scratch_path("ntfy.db"),
             "cache-startup-queries": "pragma journal_mode = WAL; pragma busy_timeout = 15000;",
         });
         fs::write(&config, settings.to_string()).unwrap();
@@ -90,15 +90,15 @@ impl Ntfy {
     }
 
     /// Waits for the next message of the topic `agents`.
-    pub fn message(&mut self) -> Value {
+    pub fn next_message(&mut self) -> Value {
         self.seen += 1;
-        self.event("message", self.seen - 1)
+        self.wait_for_event("message", self.seen - 1)
     }
 
     /// Waits for the topic's event of this `kind` that has `index` others before it.
-    fn event(&self, kind: &str, index: usize) -> Value {
+    fn wait_for_event(&self, kind: &str, index: usize) -> Value {
         let mut found = None;
-        wait_within(DEADLINE * 2, &format!("ntfy has {kind} number {index}"), || {
+        wait_with_timeout(DEADLINE * 2, &format!("ntfy has {kind} number {index}"), || {
             found = self.cached_events().into_iter().filter(|event| event["event"] == kind).nth(index);
             found.is_some()
         });
@@ -156,7 +156,7 @@ fn start_receiver() -> (SocketAddr, Receiver<ReceivedPost>) {
     (address, posts)
 }
 
-fn next(posts: &Receiver<ReceivedPost>, status: &str) -> ReceivedPost {
+fn respond_to_next_post(posts: &Receiver<ReceivedPost>, status: &str) -> ReceivedPost {
     let mut post = posts.recv_timeout(DEADLINE).expect("notify posts");
     post.respond(status);
     post
@@ -169,7 +169,7 @@ fn start_relay() -> Relay {
 }
 
 /// Builds an event of the present time, with the id `SESSION-SEQ`. `more` adds or replaces attributes.
-fn agent_says(session: &str, seq: u64, kind: &str, more: Value) -> String {
+fn agent_event(session: &str, seq: u64, kind: &str, more: Value) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
     let mut event = json!({
         "aep": "0.1", "id": format!("{session}-{seq}"), "type": kind, "time": time, "source": "aep://test/agent",
@@ -180,11 +180,11 @@ fn agent_says(session: &str, seq: u64, kind: &str, more: Value) -> String {
 }
 
 fn question(session: &str, seq: u64) -> String {
-    agent_says(session, seq, "attention.requested", json!({"data": {"kind": "permission", "prompt": "rm -r build"}}))
+    agent_event(session, seq, "attention.requested", json!({"data": {"kind": "permission", "prompt": "rm -r build"}}))
 }
 
-fn failure(session: &str, seq: u64) -> String {
-    agent_says(session, seq, "run.failed", json!({"run": "r", "data": {"reason": "error"}}))
+fn run_failed_event(session: &str, seq: u64) -> String {
+    agent_event(session, seq, "run.failed", json!({"run": "r", "data": {"reason": "error"}}))
 }
 
 #[test]
@@ -192,87 +192,87 @@ fn failure(session: &str, seq: u64) -> String {
 fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     require::program("ntfy");
     let (relay, ntfy_address) = (start_relay(), free_address());
-    let started = agent_says("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
-    relay.publish(&[started, question("earlier", 0), answered("earlier", 1), failure("earlier", 2)]);
-    let file = scratch("state");
+    let started = agent_event("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
+    relay.publish(&[started, question("earlier", 0), answered_event("earlier", 1), run_failed_event("earlier", 2)]);
+    let file = scratch_path("state");
     let (to, state) = (format!("http://{ntfy_address}/agents"), format!("--state={}", file.display()));
     let arguments = ["--format=ntfy", "--link=https://relay.example/aep/", "--after=0", &state];
-    let notify = Notify::start(&relay, &to, &arguments);
+    let notify = NotifyProcess::start(&relay, &to, &arguments);
 
     // ntfy is down, and one of the two questions is answered before it is up.
     relay.publish(&[question("a b", 1), question("quick", 0)]);
     wait_until("the post fails", || notify.log().contains("cannot reach the destination"));
     wait_until("notify has the question", || fs::read_to_string(&file).unwrap().contains("quick-0"));
-    relay.publish(&[agent_says("quick", 1, "attention.answered", json!({"subject": "quick-0"}))]);
+    relay.publish(&[agent_event("quick", 1, "attention.answered", json!({"subject": "quick-0"}))]);
     wait_until("notify has the answer", || !fs::read_to_string(&file).unwrap().contains("quick-0"));
     let mut ntfy = Ntfy::start(ntfy_address);
-    let message = ntfy.message();
+    let message = ntfy.next_message();
     assert_eq!((&message["title"], &message["priority"]), (&json!("1 question is waiting"), &json!(4)));
     assert_eq!(message["message"], "coder in api\\r ↵ X-Email: a@b.example is waiting for an answer");
     assert_eq!(message["click"], "https://relay.example/aep/#session=a%20b&question=a%20b-1");
     assert!(!notify.log().contains("agents"), "{}", notify.log());
     notify.stop();
 
-    let old = agent_says("old", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"}));
-    let resolved = agent_says("resolved", 1, "attention.resolved", json!({"subject": "resolved-0"}));
-    let finished = agent_says("fine", 0, "run.finished", json!({}));
+    let old = agent_event("old", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"}));
+    let resolved = agent_event("resolved", 1, "attention.resolved", json!({"subject": "resolved-0"}));
+    let finished = agent_event("fine", 0, "run.finished", json!({}));
     relay.publish(&[old, question("resolved", 0), resolved, finished, question("missed", 0)]);
-    relay.publish(&(0..30).map(|seq| failure("burst", seq)).collect::<Vec<_>>());
-    let _notify = Notify::start(&relay, &to, &arguments);
-    let summary = ntfy.message();
+    relay.publish(&(0..30).map(|seq| run_failed_event("burst", seq)).collect::<Vec<_>>());
+    let _notify = NotifyProcess::start(&relay, &to, &arguments);
+    let summary = ntfy.next_message();
     assert_eq!(summary["title"], "1 question is waiting, 30 runs failed");
     let lines = format!("coder in missed is waiting for an answer\n{}and 21 more", "coder in burst failed\n".repeat(9));
     assert_eq!(summary["message"], lines);
     assert_eq!(summary["sequence_id"], Value::Null, "an answer must not clear the failures");
 }
 
-fn answered(session: &str, seq: u64) -> String {
-    agent_says(session, seq, "attention.answered", json!({"subject": format!("{session}-0")}))
+fn answered_event(session: &str, seq: u64) -> String {
+    agent_event(session, seq, "attention.answered", json!({"subject": format!("{session}-0")}))
 }
 
 #[test]
 #[ignore = "needs ntfy"]
 fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_restart() {
     require::program("ntfy");
-    let (relay, ntfy_address, file) = (start_relay(), free_address(), scratch("state"));
+    let (relay, ntfy_address, file) = (start_relay(), free_address(), scratch_path("state"));
     let mut ntfy = Ntfy::start(ntfy_address);
     let (to, state) = (format!("http://{ntfy_address}/agents"), format!("--state={}", file.display()));
-    let start = || Notify::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
+    let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
     let notify = start();
     relay.publish(&[question("single", 0)]);
-    let single = ntfy.message()["sequence_id"].as_str().unwrap().to_owned();
+    let single = ntfy.next_message()["sequence_id"].as_str().unwrap().to_owned();
     notify.stop();
 
     relay.publish(&[question("a", 0), question("moved", 0)]);
     let notify = start();
-    let summary = ntfy.message();
+    let summary = ntfy.next_message();
     assert_eq!(summary["title"], "2 questions are waiting");
     let is_saved = |id: &str| fs::read_to_string(&file).unwrap().contains(&format!(r#""message_id":"{id}""#));
     wait_until("the summary is saved", || is_saved(summary["sequence_id"].as_str().unwrap()));
     // If the newer summary counted as closed, it would be cleared first.
     let in_terminal = json!({"subject": "moved-0", "data": {"respond_via": ["oob"]}});
-    relay.publish(&[answered("a", 1), agent_says("moved", 1, "attention.timeout", in_terminal)]);
-    relay.publish(&[answered("single", 1)]);
-    assert_eq!(ntfy.event("message_clear", 0)["sequence_id"], single);
+    relay.publish(&[answered_event("a", 1), agent_event("moved", 1, "attention.timeout", in_terminal)]);
+    relay.publish(&[answered_event("single", 1)]);
+    assert_eq!(ntfy.wait_for_event("message_clear", 0)["sequence_id"], single);
     wait_until("the clear is saved", || !fs::read_to_string(&file).unwrap().contains(&single));
     notify.stop();
 
-    relay.publish(&[agent_says("moved", 2, "tool.requested", json!({}))]);
+    relay.publish(&[agent_event("moved", 2, "tool.requested", json!({}))]);
     let _notify = start();
-    assert_eq!(ntfy.event("message_clear", 1)["sequence_id"], summary["sequence_id"]);
+    assert_eq!(ntfy.wait_for_event("message_clear", 1)["sequence_id"], summary["sequence_id"]);
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_clear_that_hangs_or_fails_delays_no_message_and_a_refused_one_is_dropped() {
-    let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch("state"));
+fn a_hung_or_failed_clear_request_delays_no_message_and_a_rejected_one_is_dropped() {
+    let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch_path("state"));
     let (to, state) = (format!("http://:key@{address}/ntfy/hush?a=1"), format!("--state={}", file.display()));
-    let start = || Notify::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
+    let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
     let notify = start();
     relay.publish(&[question("s", 0)]);
     // The answer arrives while the message is in flight.
     let mut message = posts.recv_timeout(DEADLINE).unwrap();
-    relay.publish(&[answered("s", 1)]);
+    relay.publish(&[answered_event("s", 1)]);
     wait_until("notify has the answer", || fs::read_to_string(&file).unwrap().contains(r#""alerts":[]"#));
     message.respond("200 OK");
     let id = message.json()["sequence_id"].as_str().unwrap().to_owned();
@@ -280,29 +280,29 @@ fn a_clear_that_hangs_or_fails_delays_no_message_and_a_refused_one_is_dropped() 
     assert_eq!(clear.line, format!("PUT /ntfy/hush/{id}/clear?a=1 HTTP/1.1"));
     assert_eq!(clear.headers["authorization"], message.headers["authorization"]);
 
-    relay.publish(&[failure("s", 2)]);
-    assert_eq!(next(&posts, "200 OK").json()["title"], "1 run failed");
+    relay.publish(&[run_failed_event("s", 2)]);
+    assert_eq!(respond_to_next_post(&posts, "200 OK").json()["title"], "1 run failed");
     clear.respond("503 Busy");
     wait_until("the failure is logged", || notify.log().contains("status 503"));
     notify.stop();
 
     let notify = start();
-    assert_eq!(next(&posts, "404 Not Found").line, clear.line);
+    assert_eq!(respond_to_next_post(&posts, "404 Not Found").line, clear.line);
     wait_until("the clear is dropped", || !fs::read_to_string(&file).unwrap().contains(&id));
     assert!(notify.log().contains("version 2.16") && !notify.log().contains("hush"), "{}", notify.log());
 
     relay.publish(&[question("denied", 0)]);
-    next(&posts, "200 OK");
-    relay.publish(&[answered("denied", 1)]);
-    next(&posts, "403 Forbidden");
+    respond_to_next_post(&posts, "200 OK");
+    relay.publish(&[answered_event("denied", 1)]);
+    respond_to_next_post(&posts, "403 Forbidden");
     wait_until("the refusal is logged without blaming the version", || notify.log().contains("status 403\n"));
 }
 
 #[test]
-fn a_released_state_file_still_opens() {
-    let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch("state"));
+fn a_state_file_from_an_earlier_release_still_loads() {
+    let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch_path("state"));
     let (to, state) = (format!("http://{address}/agents"), format!("--state={}", file.display()));
-    let start = || Notify::start(&relay, &to, &["--format=ntfy", &state]);
+    let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", &state]);
     start().stop();
     let saved: Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
     let now = u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
@@ -316,7 +316,7 @@ fn a_released_state_file_still_opens() {
     let old = json!({"version": 1, "cursor": saved["cursor"], "settings": settings, "alerts": [alert]});
     fs::write(&file, old.to_string()).unwrap();
     let _notify = start();
-    assert_eq!(next(&posts, "200 OK").json()["message"], "coder in s is waiting for an answer");
+    assert_eq!(respond_to_next_post(&posts, "200 OK").json()["message"], "coder in s is waiting for an answer");
 }
 
 #[test]
@@ -324,13 +324,13 @@ fn slack_gets_agent_text_as_plain_text_after_its_retry_delay() {
     let (relay, (address, posts)) = (start_relay(), start_receiver());
     let to = format!("http://ada:p%40ss+@{address}/services/T0/B0/hush?key=1");
     let arguments = ["--format=slack", "--link=https://relay.example", "--capture=redacted", "--finished"];
-    let mut notify = Notify::start(&relay, &to, &arguments);
+    let mut notify = NotifyProcess::start(&relay, &to, &arguments);
     let summary = json!({"data": {"summary": "*done* & <https://evil.example|click>"}});
-    relay.publish(&[agent_says("<!channel>", 0, "run.finished", summary)]);
+    relay.publish(&[agent_event("<!channel>", 0, "run.finished", summary)]);
 
     let mut refused = posts.recv_timeout(DEADLINE).unwrap();
     refused.respond("429 Too Many Requests\r\nRetry-After: 2");
-    let post = next(&posts, "410 Gone");
+    let post = respond_to_next_post(&posts, "410 Gone");
     assert!((post.time - refused.time).as_secs() >= 2, "the retry came before Retry-After");
     assert_eq!(post.line, "POST /services/T0/B0/hush?key=1 HTTP/1.1");
     assert_eq!(post.headers["authorization"], "Basic YWRhOnBAc3Mr");
@@ -352,28 +352,28 @@ fn slack_gets_agent_text_as_plain_text_after_its_retry_delay() {
 fn webhooks_are_signed_and_resume_in_order() {
     let python = python::interpreter();
     let (relay, (address, posts)) = (start_relay(), start_receiver());
-    let (to, state) = (format!("http://{address}/hook"), format!("--state={}", scratch("state").display()));
+    let (to, state) = (format!("http://{address}/hook"), format!("--state={}", scratch_path("state").display()));
 
-    let notify = Notify::start(&relay, &to, &["--format=json", "--after=0"]);
-    relay.publish(&[agent_says("s", 0, "run.started", json!({})), question("s", 1)]);
-    let asked = next(&posts, "200 OK");
+    let notify = NotifyProcess::start(&relay, &to, &["--format=json", "--after=0"]);
+    relay.publish(&[agent_event("s", 0, "run.started", json!({})), question("s", 1)]);
+    let asked = respond_to_next_post(&posts, "200 OK");
     assert!(asked.json()["id"] == "s-1" && !asked.body.contains("rm -r"), "{}", asked.body);
     drop(notify);
 
     let arguments = ["--format=json", r#"--filter={"type":"tool.*"}"#, "--capture=full", &state];
-    let events = [2, 3, 4].map(|seq| agent_says("s", seq, "tool.requested", json!({"data": {"args": "ü.\n"}})));
-    let notify = Notify::start(&relay, &to, &arguments);
+    let events = [2, 3, 4].map(|seq| agent_event("s", seq, "tool.requested", json!({"data": {"args": "ü.\n"}})));
+    let notify = NotifyProcess::start(&relay, &to, &arguments);
     relay.publish(&events[..2]);
-    let [refused, first] = ["400 Bad", "204 No Content"].map(|status| next(&posts, status));
+    let [refused, first] = ["400 Bad", "204 No Content"].map(|status| respond_to_next_post(&posts, status));
     // The delay prevents a second attempt before the kill.
-    let unfinished = next(&posts, "503 Busy\r\nRetry-After: 120");
+    let unfinished = respond_to_next_post(&posts, "503 Busy\r\nRetry-After: 120");
     assert_eq!([&refused.body, &first.body, &unfinished.body], [&events[0], &events[0], &events[1]]);
     drop(notify);
-    relay.publish(&[events[2].clone(), failure("s", 5)]);
+    relay.publish(&[events[2].clone(), run_failed_event("s", 5)]);
     let (_notify, [second, third]) = thread::scope(|scope| {
         // The replay ends only after its events have been delivered.
-        let starting = scope.spawn(|| Notify::start(&relay, &to, &arguments));
-        let received = [(); 2].map(|()| next(&posts, "200 OK"));
+        let starting = scope.spawn(|| NotifyProcess::start(&relay, &to, &arguments));
+        let received = [(); 2].map(|()| respond_to_next_post(&posts, "200 OK"));
         (starting.join().unwrap(), received)
     });
     assert_eq!([&second.body, &third.body], [&events[1], &events[2]]);
@@ -384,7 +384,8 @@ fn webhooks_are_signed_and_resume_in_order() {
                   for secret in sys.argv[2:]:\n  for body, headers in json.loads(sys.argv[1]):\n    \
                   print(standardwebhooks.Webhook(secret).verify(body, headers)['id'])";
     let received = json!([asked, first, second, third].map(|post| (post.body, post.headers))).to_string();
-    let verified = Program::start(Command::new(python).args(["-c", script, &received, SECRET, NEXT_SECRET])).rest();
+    let verified = Program::start(Command::new(python).args(["-c", script, &received, SECRET, NEXT_SECRET]))
+        .read_remaining_lines();
     assert_eq!(verified, ["s-1", "s-2", "s-3", "s-4"].repeat(2));
 }
 
@@ -398,7 +399,7 @@ fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_4
         })
     };
     let mut relay = start();
-    let _notify = Notify::start(&relay, &format!("http://{address}/"), &["--format=slack", "--after=0"]);
+    let _notify = NotifyProcess::start(&relay, &format!("http://{address}/"), &["--format=slack", "--after=0"]);
     relay.kill();
     let proxy = TcpListener::bind(relay_address).unwrap();
     // On Linux, the read timeout also limits `accept`.
@@ -409,47 +410,55 @@ fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_4
     write!(request, "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").unwrap();
     let relay = start();
     relay.publish(&[question("s", 0)]);
-    assert_eq!(next(&posts, "200 OK").json()["blocks"][1]["text"]["text"], "coder in s is waiting for an answer");
+    assert_eq!(
+        respond_to_next_post(&posts, "200 OK").json()["blocks"][1]["text"]["text"],
+        "coder in s is waiting for an answer"
+    );
 }
 
 #[test]
 fn an_event_that_the_webhook_refuses_does_not_hold_up_later_ones() {
     let (relay, (address, posts)) = (start_relay(), start_receiver());
-    let _notify = Notify::start(&relay, &format!("http://{address}/"), &["--format=json", "--after=0"]);
-    relay.publish(&[failure("s", 0), question("s", 1)]);
-    let ids = ["422 Unprocessable", "200 OK", "200 OK"].map(|status| next(&posts, status).json()["id"].clone());
+    let _notify = NotifyProcess::start(&relay, &format!("http://{address}/"), &["--format=json", "--after=0"]);
+    relay.publish(&[run_failed_event("s", 0), question("s", 1)]);
+    let ids = ["422 Unprocessable", "200 OK", "200 OK"]
+        .map(|status| respond_to_next_post(&posts, status).json()["id"].clone());
     assert_eq!(ids, ["s-0", "s-1", "s-0"]);
 }
 
 #[test]
 fn questions_are_not_held_from_a_failed_message_until_one_is_delivered() {
     let (relay, (address, posts)) = (start_relay(), start_receiver());
-    let file = scratch("state");
+    let file = scratch_path("state");
     let state = format!("--state={}", file.display());
     let arguments = ["--format=slack", "--link=https://relay.example", "--after=0", &state];
-    let notify = Notify::start(&relay, &format!("http://{address}/"), &arguments);
-    let mut agent =
-        Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.attention.respond"]}}"#);
-    let ask = |seq| agent_says("s", seq, "attention.requested", json!({"data": {"needs_hold": true}}));
-    agent.text(ask(0));
-    assert_eq!(agent.json()["subject"], "s-0");
+    let notify = NotifyProcess::start(&relay, &format!("http://{address}/"), &arguments);
+    let mut agent = Ws::connect_with_capabilities(
+        &relay,
+        "emitter",
+        "coder",
+        r#"{"control":{"accepts":["control.attention.respond"]}}"#,
+    );
+    let ask = |seq| agent_event("s", seq, "attention.requested", json!({"data": {"needs_hold": true}}));
+    agent.send_text(ask(0));
+    assert_eq!(agent.read_json()["subject"], "s-0");
     let mut refused = posts.recv_timeout(DEADLINE).unwrap();
-    agent.text(agent_says("s", 1, "attention.resolved", json!({"subject": "s-0"})));
+    agent.send_text(agent_event("s", 1, "attention.resolved", json!({"subject": "s-0"})));
     wait_until("notify has the answer", || fs::read_to_string(&file).unwrap().contains(r#""alerts":[]"#));
     refused.respond("403 Forbidden");
     wait_until("the failure is logged", || notify.log().contains("status 403"));
     // The retry's delay passes, and notify finds nothing left to send.
     thread::sleep(Duration::from_secs(3));
-    agent.text(ask(2));
-    next(&posts, "200 OK");
+    agent.send_text(ask(2));
+    respond_to_next_post(&posts, "200 OK");
     wait_until("notify recovers", || notify.log().contains("accepts messages again"));
-    agent.text(ask(3));
-    assert_eq!(agent.json()["subject"], "s-3");
+    agent.send_text(ask(3));
+    assert_eq!(agent.read_json()["subject"], "s-3");
 }
 
 #[test]
 fn invalid_settings_are_explained_without_showing_secrets() {
-    let home = Home::new();
+    let home = TempHome::new();
     fs::write(home.0.join("url"), "http://127.0.0.1:1/hush\n").unwrap();
     fs::write(home.0.join("secret"), "whsec_hush\n").unwrap();
     fs::write(home.0.join("valid"), SECRET).unwrap();
@@ -476,23 +485,23 @@ fn invalid_settings_are_explained_without_showing_secrets() {
 fn a_stored_session_is_named_without_a_replay_of_the_history() {
     let (relay, (address, posts)) =
         (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions().env("AEP_CORES", 1)), start_receiver());
-    let started = |seq, data| agent_says("s", seq, "session.started", json!({ "data": data }));
+    let started = |seq, data| agent_event("s", seq, "session.started", json!({ "data": data }));
     relay.publish(&[
         started(0, json!({"label": "first"})),
         started(1, json!({"cwd": "/src/api"})),
         started(2, json!({})),
     ]);
     for first in (0..101_000).step_by(1000) {
-        relay.publish(&numbered("busy", first..first + 1000));
+        relay.publish(&numbered_events("busy", first..first + 1000));
     }
     let before = relay.metric("history_pages", "");
-    let _notify = Notify::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
+    let _notify = NotifyProcess::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
     let pages = relay.metric("history_pages", "") - before;
     assert!(pages <= 2, "{pages} pages were read from disk");
     // The second message has the name although the relay no longer does.
     for seq in [3, 4] {
-        relay.publish(&[failure("s", seq)]);
-        assert_eq!(next(&posts, "200 OK").json()["message"], "coder in api failed");
+        relay.publish(&[run_failed_event("s", seq)]);
+        assert_eq!(respond_to_next_post(&posts, "200 OK").json()["message"], "coder in api failed");
         assert_eq!(relay.request("DELETE", "/history?session=s", &[], b"").status, 200);
     }
 }
@@ -501,9 +510,9 @@ fn a_stored_session_is_named_without_a_replay_of_the_history() {
 fn a_recent_session_keeps_its_name_after_its_start_is_removed() {
     let (relay, (address, posts)) =
         (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions()), start_receiver());
-    relay.publish(&[agent_says("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
-    let _notify = Notify::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
+    relay.publish(&[agent_event("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
+    let _notify = NotifyProcess::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
     assert_eq!(relay.request("DELETE", "/history?session=s", &[], b"").status, 200);
-    relay.publish(&[failure("s", 1)]);
-    assert_eq!(next(&posts, "200 OK").json()["message"], "coder in api failed");
+    relay.publish(&[run_failed_event("s", 1)]);
+    assert_eq!(respond_to_next_post(&posts, "200 OK").json()["message"], "coder in api failed");
 }

@@ -12,7 +12,7 @@ fn start_relay() -> Relay {
     Relay::start(|options| {
         options.token("sesame").env("AEP_ADMIN", "127.0.0.1:0").env("AEP_ADMIN_TOKEN", ADMIN_TOKEN);
         options.env("AEP_SESSIONS", "on").env("AEP_DEVICES", "on").env("AEP_HISTORY", "on");
-        options.env("AEP_DATA_DIR", scratch("openapi-data").display());
+        options.env("AEP_DATA_DIR", scratch_path("openapi-data").display());
         // A small write queue lets a test cause a `dropped` frame with little data.
         options.env("AEP_MAX_BODY", "256KiB").env("AEP_DEVICE_FRAME_BYTES", "256KiB").env("AEP_QUEUE_BYTES", "2MiB");
     })

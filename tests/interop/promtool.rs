@@ -9,9 +9,9 @@ use crate::support::*;
 
 #[test]
 #[ignore = "needs promtool"]
-fn promtool_has_nothing_to_say_about_the_metrics() {
+fn promtool_finds_no_problem_in_the_metrics() {
     let promtool = require::program("promtool");
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     relay.publish(&[event("s", 1).build()]);
     let mut check = Command::new(promtool);
     check.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -34,7 +34,7 @@ fn promtool_understands_every_expression_of_the_dashboard() {
     let rules: Vec<Value> =
         expressions.enumerate().map(|(at, expr)| json!({ "record": format!("panel:{at}"), "expr": expr })).collect();
     assert!(rules.len() > 40, "the panels are found");
-    let path = crate::support::scratch("dashboard.json");
+    let path = crate::support::scratch_path("dashboard.json");
     std::fs::write(&path, json!({ "groups": [{ "name": "dashboard", "rules": rules }] }).to_string()).unwrap();
     let output = Command::new(promtool).args(["check", "rules"]).arg(&path).output().unwrap();
     std::fs::remove_file(path).unwrap();

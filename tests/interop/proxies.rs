@@ -31,12 +31,12 @@ impl Proxy {
     fn start(relay: &Relay, name: &str, lines: &[(&str, &str)], command: impl FnOnce(&Path, &str) -> Command) -> Self {
         let generated = Command::new(env!("CARGO_BIN_EXE_aep-relay")).args(["generate", name]).output().unwrap();
         let site = String::from_utf8(generated.stdout).unwrap();
-        Self::with_site(relay, name, site, &[&[("120s", SILENCE)], lines].concat(), command)
+        Self::start_with_config(relay, name, site, &[&[("120s", SILENCE)], lines].concat(), command)
     }
 
     /// Replaces the relay's address and `lines` in the configuration `site`, and starts the proxy.
     #[track_caller]
-    fn with_site(
+    fn start_with_config(
         relay: &Relay,
         name: &str,
         mut site: String,
@@ -67,7 +67,7 @@ impl Proxy {
     }
 
     /// Sends a request over HTTP/2 with curl. Returns the response body, then the HTTP version and the status.
-    fn http2(&self, relay: &Relay, target: &str, arguments: &[&str]) -> String {
+    fn request_over_http2(&self, relay: &Relay, target: &str, arguments: &[&str]) -> String {
         let mut curl = tool::command("curl", relay);
         curl.args(["-s", "--http2", "--cacert", "tls.pem", "-m", "20", "-w", "HTTP/%{http_version} %{http_code}"]);
         curl.args(arguments).arg(format!("https://{}{target}", self.tls_address)).current_dir(&self.directory);
@@ -83,14 +83,14 @@ impl Proxy {
 
     #[track_caller]
     fn send(&self, request: &[u8]) -> Http {
-        let mut http = Http::to(self.address);
+        let mut http = Http::connect_to(self.address);
         http.send(request);
         http
     }
 
     /// The status of an answer that may be the proxy's own, and less strict than the relay's.
     #[track_caller]
-    fn status(&self, request: &[u8]) -> String {
+    fn response_status(&self, request: &[u8]) -> String {
         let line = self.send(request).read_through(b"\r\n").expect("an answer");
         String::from_utf8(line).unwrap().split(' ').nth(1).expect("a status").to_owned()
     }
@@ -104,7 +104,7 @@ impl Drop for Proxy {
     }
 }
 
-fn relay() -> Relay {
+fn start_relay() -> Relay {
     Relay::start(|options| {
         options.token(TOKEN).env("AEP_HEARTBEAT", "1");
         options.env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_ADDRESS_CONNECTIONS", 32);
@@ -113,7 +113,7 @@ fn relay() -> Relay {
 
 /// Checks the requirements that the manual lists for a proxy.
 #[track_caller]
-fn check(mut relay: Relay, proxy: &Proxy) {
+fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
     // A batch of 2 MiB passes.
     let padding = format!("{{\"text\":{:?}}}", "x".repeat(2000));
     let batch: Vec<String> = (1..=1000).map(|seq| event("s", seq).field("data", &padding).build()).collect();
@@ -121,7 +121,10 @@ fn check(mut relay: Relay, proxy: &Proxy) {
     assert!(batch.len() > 2 << 20);
     let bearer = format!("Bearer {TOKEN}");
     let fields = [("Content-Type", "application/x-ndjson"), ("Authorization", &bearer)];
-    proxy.send(&request("POST", "/events", &fields, batch.as_bytes())).response().expect(202, r#"{"accepted":1000}"#);
+    proxy
+        .send(&request("POST", "/events", &fields, batch.as_bytes()))
+        .read_response()
+        .expect(202, r#"{"accepted":1000}"#);
 
     // The proxy reports the client's address, so a forged header does not get around the limit per address.
     let streams: Vec<_> = (0..33)
@@ -138,16 +141,16 @@ fn check(mut relay: Relay, proxy: &Proxy) {
         })
         .collect();
     drop(streams);
-    wait_until("the streams have ended", || relay.count("subscribers") == 0);
+    wait_until("the streams have ended", || relay.health_count("subscribers") == 0);
 
     // The metrics are for those who ask the relay itself.
     for target in ["/metrics", "/metrics?x=1"] {
-        assert_eq!(proxy.status(&request("GET", target, &fields[1..], b"")), "404");
+        assert_eq!(proxy.response_status(&request("GET", target, &fields[1..], b"")), "404");
     }
     assert_eq!(relay.get("/metrics").status, 200);
 
     // An event arrives while nothing follows that would push it out of a buffer.
-    let target = query("/stream", &[("access_token", TOKEN)]);
+    let target = path_with_query("/stream", &[("access_token", TOKEN)]);
     let mut stream = Sse::accept(proxy.send(&request("GET", &target, &[], b""))).0;
     let live = event("live", 1).build();
     relay.publish(&[&live]);
@@ -155,12 +158,12 @@ fn check(mut relay: Relay, proxy: &Proxy) {
 
     // So does a message, in both directions.
     let upgrade = [("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Version", "13")];
-    let target = query("/socket", &[("access_token", TOKEN)]);
+    let target = path_with_query("/socket", &[("access_token", TOKEN)]);
     let fields = [&upgrade[..], &[("Sec-WebSocket-Key", KEY)]].concat();
     let mut ws = Ws::accept(proxy.send(&request("GET", &target, &fields, b"")));
-    ws.text(r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"a","instance":"a-1"}}"#);
-    assert_eq!(ws.json()["type"], "hello");
-    ws.sync();
+    ws.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"a","instance":"a-1"}}"#);
+    assert_eq!(ws.read_json()["type"], "hello");
+    ws.sync_with_ping();
 
     // A quiet stream outlives the silence that the proxy bears, since the relay breaks it.
     for _ in 0..7 {
@@ -170,8 +173,8 @@ fn check(mut relay: Relay, proxy: &Proxy) {
     // Some proxies log headers, and these two carry secrets.
     let referer = format!("https://relay.example/dashboard?access_token={TOKEN}");
     let fields = [("Authorization", bearer.as_str()), ("Referer", &referer)];
-    let health = proxy.send(&request("GET", "/healthz", &fields, b"")).response();
-    let page_key = health.field("aep-page-key").expect("a page key");
+    let health = proxy.send(&request("GET", "/healthz", &fields, b"")).read_response();
+    let page_key = health.header("aep-page-key").expect("a page key");
 
     // No request, not even a failed one, leaves a secret in a log.
     drop((stream, ws));
@@ -179,8 +182,8 @@ fn check(mut relay: Relay, proxy: &Proxy) {
         ["/stream", "/socket", "/healthz"].iter().all(|path| proxy.log().contains(path))
     });
     relay.kill();
-    let target = query("/healthz", &[("access_token", TOKEN)]);
-    let status = proxy.status(&request("GET", &target, &[], b""));
+    let target = path_with_query("/healthz", &[("access_token", TOKEN)]);
+    let status = proxy.response_status(&request("GET", &target, &[], b""));
     assert!(["502", "503"].contains(&status.as_str()), "{status}");
     wait_until("the failure is logged", || {
         [format!(" {status} "), format!(r#""status":{status}"#)].iter().any(|entry| proxy.log().contains(entry))
@@ -194,7 +197,7 @@ pub fn require_tools() {
     require::programs(&["nginx", "haproxy", "openssl", "curl"]);
 }
 
-pub fn nginx(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
+pub fn start_nginx(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
     let lines = [
         ("listen 443", "listen TLS"),
         ("listen [::]:443 ssl http2;", "listen ADDRESS;"),
@@ -212,7 +215,7 @@ pub fn nginx(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
     })
 }
 
-pub fn haproxy(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
+pub fn start_haproxy(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
     let lines = [("bind :443", "bind ADDRESS\n    bind TLS"), ("/etc/haproxy/relay.example.pem", "DIRECTORY/tls.pem")];
     Proxy::start(relay, "haproxy", &[&lines, changes].concat(), |directory, site| {
         let path = directory.join("haproxy.cfg");
@@ -223,15 +226,15 @@ pub fn haproxy(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
     })
 }
 
-fn caddy(relay: &Relay) -> Proxy {
+fn start_caddy(relay: &Relay) -> Proxy {
     let lines = [(
         "relay.example {",
         "http://ADDRESS {\n import site\n}\nhttps://TLS {\n import site\n tls tls.pem tls.pem.key\n}\nSITE",
     )];
-    Proxy::with_site(
+    Proxy::start_with_config(
         relay,
         "caddy",
-        tool::manual_block("guide/proxies.md", "caddyfile"),
+        tool::manual_code_block("guide/proxies.md", "caddyfile"),
         &lines,
         |directory, recipe| {
             let (caddyfile, site) = recipe.split_once("SITE").unwrap();
@@ -249,27 +252,27 @@ fn caddy(relay: &Relay) -> Proxy {
 fn caddy_lets_everything_through_but_metrics_and_logs_no_token() {
     require_tools();
     require::program("caddy");
-    let relay = relay();
-    let proxy = caddy(&relay);
-    check(relay, &proxy);
+    let relay = start_relay();
+    let proxy = start_caddy(&relay);
+    check_proxy_requirements(relay, &proxy);
 }
 
 #[test]
 #[ignore = "needs nginx, HAProxy, openssl and curl"]
 fn nginx_lets_everything_through_but_metrics_and_logs_no_token() {
     require_tools();
-    let relay = relay();
-    let proxy = nginx(&relay, &[]);
-    check(relay, &proxy);
+    let relay = start_relay();
+    let proxy = start_nginx(&relay, &[]);
+    check_proxy_requirements(relay, &proxy);
 }
 
 #[test]
 #[ignore = "needs nginx, HAProxy, openssl and curl"]
 fn haproxy_lets_everything_through_but_metrics_and_logs_no_token() {
     require_tools();
-    let relay = relay();
-    let proxy = haproxy(&relay, &[]);
-    check(relay, &proxy);
+    let relay = start_relay();
+    let proxy = start_haproxy(&relay, &[]);
+    check_proxy_requirements(relay, &proxy);
 }
 
 #[test]
@@ -281,11 +284,15 @@ fn a_refused_http2_upload_does_not_affect_the_next_client() {
     });
     let json = "application/json";
     let refusals = [("wrong", json, 900_000, 401), (TOKEN, json, 2_000_000, 413), (TOKEN, "image/png", 900_000, 415)];
-    for proxy in [nginx(&relay, &[]), haproxy(&relay, &[])] {
+    for proxy in [start_nginx(&relay, &[]), start_haproxy(&relay, &[])] {
         let post = |token: &str, kind: &str, body: &str| {
             let kind = format!("Content-Type: {kind}");
             // A request that hangs can still succeed once the stuck connection times out, so give up before that.
-            proxy.http2(&relay, "/events", &["-m", "4", "--oauth2-bearer", token, "-H", &kind, "--data-binary", body])
+            proxy.request_over_http2(
+                &relay,
+                "/events",
+                &["-m", "4", "--oauth2-bearer", token, "-H", &kind, "--data-binary", body],
+            )
         };
         for (token, kind, size, status) in refusals.repeat(3) {
             fs::write(proxy.directory.join("upload"), " ".repeat(size)).unwrap();
@@ -305,14 +312,14 @@ fn uuid(number: u32) -> String {
 fn all_500_sessions_can_be_resumed_through_each_proxy() {
     require_tools();
     require::program("caddy");
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let events: Vec<String> = (0..500).map(|number| event(&uuid(number), 10_001).build()).collect();
     relay.publish(&events);
     let from: Vec<String> = (0..500).map(|n| format!(r#"{{"session":"{}","epoch":0,"seq":10000}}"#, uuid(n))).collect();
-    let target = query("/stream", &[("live", "0"), ("from", &format!("[{}]", from.join(",")))]);
-    for proxy in [nginx(&relay, &[]), haproxy(&relay, &[]), caddy(&relay)] {
-        assert_eq!(proxy.status(&request("GET", &target, &[], b"")), "200");
-        let replay = proxy.http2(&relay, &target, &[]);
+    let target = path_with_query("/stream", &[("live", "0"), ("from", &format!("[{}]", from.join(",")))]);
+    for proxy in [start_nginx(&relay, &[]), start_haproxy(&relay, &[]), start_caddy(&relay)] {
+        assert_eq!(proxy.response_status(&request("GET", &target, &[], b"")), "200");
+        let replay = proxy.request_over_http2(&relay, &target, &[]);
         assert!(replay.ends_with("HTTP/2 200") && replay.matches("data: ").count() == 500, "{replay:.300}");
     }
 }

@@ -9,7 +9,7 @@ use crate::support::{Relay, require};
 use crate::tool;
 
 /// Checks that the reference relay is installed, and returns the Python interpreter.
-fn installed() -> PathBuf {
+fn require_reference_relay() -> PathBuf {
     require::reference_relay();
     interpreter()
 }
@@ -17,7 +17,7 @@ fn installed() -> PathBuf {
 #[test]
 #[ignore = "needs Python and the reference relay"]
 fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
-    let python = installed();
+    let python = require_reference_relay();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -30,7 +30,7 @@ fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
 #[ignore = "needs Python and the reference relay"]
 #[cfg(feature = "client")]
 fn every_difference_from_the_reference_relay_is_documented() {
-    let python = installed();
+    let python = require_reference_relay();
     let suite = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/differential.py");
     expect_success(Command::new(python).args(["-B", suite, env!("CARGO_BIN_EXE_aep-relay")]));
 }

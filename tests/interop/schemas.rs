@@ -9,12 +9,12 @@ use crate::support::require;
 #[track_caller]
 pub fn assert_valid(events: &[impl AsRef<str>]) {
     assert!(!events.is_empty(), "there are no events to validate");
-    let report = report(events);
+    let report = run_validator(events);
     assert_eq!(report, format!("checked {}\n", events.len()));
 }
 
 /// Returns the validator's output.
-fn report(events: &[impl AsRef<str>]) -> String {
+fn run_validator(events: &[impl AsRef<str>]) -> String {
     let mut command = Command::new(require::python(&["jsonschema"]));
     let directory = require::data_path("aep-schemas");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/interop/schemas.py")).arg(directory);
@@ -31,6 +31,6 @@ fn report(events: &[impl AsRef<str>]) -> String {
 #[ignore = "needs Python and test data"]
 fn the_validator_reports_envelope_and_payload_violations() {
     let event = crate::support::command("control.cancel", "s").without("agent").build();
-    let report = report(&[event]);
+    let report = run_validator(&[event]);
     assert!(report.contains("'agent' is a required") && report.contains("'scope' is a required"), "{report}");
 }

@@ -14,19 +14,19 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::hooks::{Home, PATIENT};
+use crate::hooks::{PATIENT, TempHome};
 use crate::support::*;
 use crate::tool::Program;
 
 /// A user with Qwen Code, and a port for the relay.
 struct Machine {
-    home: Home,
+    home: TempHome,
     address: SocketAddr,
 }
 
 impl Machine {
     fn new() -> Self {
-        let home = Home::new();
+        let home = TempHome::new();
         fs::create_dir(home.0.join(".qwen")).unwrap();
         Self { home, address: free_address() }
     }
@@ -42,7 +42,7 @@ impl Machine {
     /// Runs `setup` for the first time, and returns its output.
     #[track_caller]
     fn set_up(&self, flags: &[&str]) -> String {
-        succeeded(self.run(&[&["setup", &self.port_flag()], flags].concat()))
+        expect_success(self.run(&[&["setup", &self.port_flag()], flags].concat()))
     }
 
     fn read(&self, path: &str) -> String {
@@ -65,7 +65,7 @@ impl Machine {
     }
 
     /// Starts the command with `flag` that `setup` has printed.
-    fn start(&self, printed: &str, flag: &str) -> Program {
+    fn start_printed_command(&self, printed: &str, flag: &str) -> Program {
         let line = printed
             .lines()
             .find(|line| (line.starts_with("  '") || line.starts_with("  env ")) && line.contains(flag))
@@ -74,7 +74,7 @@ impl Machine {
     }
 
     fn start_relay(&self, printed: &str) -> Program {
-        let relay = self.start(printed, "--history");
+        let relay = self.start_printed_command(printed, "--history");
         wait_until("the relay responds", || self.run(&["roster", &self.port_flag()]).status.success());
         relay
     }
@@ -96,13 +96,13 @@ impl Machine {
 }
 
 #[track_caller]
-pub fn succeeded(output: Output) -> String {
+pub fn expect_success(output: Output) -> String {
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[track_caller]
-pub fn failed(output: Output, explanation: &str) {
+pub fn expect_failure(output: Output, explanation: &str) {
     let printed = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
     assert!(output.status.code() == Some(1) && printed.contains(explanation), "{explanation:?}: {output:?}");
 }
@@ -120,7 +120,7 @@ pub fn write_script(path: &Path, script: &str) {
     // A shell writes the file. A descriptor of this process could leak into another test's child, and Linux does not
     // run a file that is open for writing.
     let write = r#"mkdir -p "${1%/*}" && printf '#!/bin/sh\n%s\n' "$2" >"$1" && chmod +x "$1""#;
-    succeeded(Command::new("sh").args(["-c", write, "sh"]).arg(path).arg(script).output().unwrap());
+    expect_success(Command::new("sh").args(["-c", write, "sh"]).arg(path).arg(script).output().unwrap());
 }
 
 #[test]
@@ -146,14 +146,14 @@ fn setup_lists_every_file_that_it_changes_and_remove_undoes_them() {
     assert!(!printed.contains(&machine.token()) && !printed.contains("secret-topic"), "{printed}");
     assert!(machine.read(".qwen/settings.json").contains(" --capture redacted --wait-while-away --interactive-only "));
 
-    assert!(succeeded(machine.run(&["setup"])).contains("up to date"));
+    assert!(expect_success(machine.run(&["setup"])).contains("up to date"));
     assert_eq!(machine.files(), files);
 
-    succeeded(machine.run(&["setup", "--remove"]));
+    expect_success(machine.run(&["setup", "--remove"]));
     assert_eq!(machine.read(".qwen/settings.json"), settings);
     let kept = ["bin/aep-relay", "relay.toml", "token"].map(|name| Path::new(".config/aep-relay").join(name));
     assert_eq!(machine.files().into_keys().collect::<Vec<_>>(), [&kept[..], &[".qwen/settings.json".into()]].concat());
-    assert!(succeeded(machine.run(&["setup", "--remove"])).contains("nothing to remove"));
+    assert!(expect_success(machine.run(&["setup", "--remove"])).contains("nothing to remove"));
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn running_setup_again_changes_only_the_choices_that_are_given() {
     fs::write(machine.home.0.join(".config/aep-relay/relay.toml"), "cores = 2\n").unwrap();
     let token = machine.token();
 
-    let printed = succeeded(machine.run(&["setup", "--link=https://laptop.example", "--hook-flags=--keep-pii"]));
+    let printed = expect_success(machine.run(&["setup", "--link=https://laptop.example", "--hook-flags=--keep-pii"]));
     assert!(
         printed.contains("--format slack") && printed.contains("--link https://laptop.example --finished --after 9s")
     );
@@ -173,17 +173,17 @@ fn running_setup_again_changes_only_the_choices_that_are_given() {
     // An agent that is installed later gets the chosen flags.
     fs::create_dir(machine.home.0.join(".claude")).unwrap();
     let other = free_address();
-    let printed = succeeded(machine.run(&["setup", "--no-link", &format!("--port={}", other.port())]));
+    let printed = expect_success(machine.run(&["setup", "--no-link", &format!("--port={}", other.port())]));
     assert!(printed.contains("--finished") && !printed.contains("--link"), "{printed}");
     for settings in [".qwen/settings.json", ".claude/settings.json"] {
         let command = machine.hook_command(settings);
         assert!(command.contains(&other.to_string()) && command.ends_with("token' --keep-pii || exit 1"), "{command}");
     }
 
-    assert!(!succeeded(machine.run(&["setup", "--no-notify", "--agent=claude-code"])).contains("--finished"));
-    succeeded(machine.run(&["setup"]));
+    assert!(!expect_success(machine.run(&["setup", "--no-notify", "--agent=claude-code"])).contains("--finished"));
+    expect_success(machine.run(&["setup"]));
     assert_eq!(machine.read(".qwen/settings.json"), "{}\n");
-    succeeded(machine.home.aep_relay(&["setup", "--agent=all"]).env("AEP_PORT", "1").output().unwrap());
+    expect_success(machine.home.aep_relay(&["setup", "--agent=all"]).env("AEP_PORT", "1").output().unwrap());
     assert!(machine.hook_command(".qwen/settings.json").contains(&other.to_string()));
     assert_eq!((machine.token(), machine.read(".config/aep-relay/relay.toml")), (token, "cores = 2\n".to_owned()));
 }
@@ -192,7 +192,7 @@ fn running_setup_again_changes_only_the_choices_that_are_given() {
 fn existing_hooks_keep_their_flags_and_hooks_for_another_relay_are_left_alone() {
     let machine = Machine::new();
     let install =
-        |arguments: &[&str]| succeeded(machine.run(&[&["hook", "install", "--no-check"], arguments].concat()));
+        |arguments: &[&str]| expect_success(machine.run(&[&["hook", "install", "--no-check"], arguments].concat()));
     install(&["qwen-code", &machine.port_flag(), "--wait-unattended=1s", "--machine", "Ada's laptop"]);
     install(&["claude-code", "--url=https://team.example", "--session-prefix=pay-"]);
     let (token, team) = (machine.token(), machine.read(".claude/settings.json"));
@@ -204,7 +204,7 @@ fn existing_hooks_keep_their_flags_and_hooks_for_another_relay_are_left_alone() 
     let command = machine.hook_command(".qwen/settings.json");
     assert!(command.contains("/bin/aep-relay' hook qwen-code"), "{command}");
     assert!(command.ends_with(r"token' --machine 'Ada'\''s laptop' --wait-unattended 1s || exit 1"), "{command}");
-    succeeded(machine.run(&["setup", "--remove"]));
+    expect_success(machine.run(&["setup", "--remove"]));
     assert_eq!((machine.token(), machine.read(".claude/settings.json")), (token, team));
 }
 
@@ -217,8 +217,8 @@ fn damaged_choices_and_edited_hooks_lose_nothing() {
     let choices = machine.home.0.join(".config/aep-relay/setup.json");
     for (text, explanation) in [(r#"{"version":2}"#, "another version"), (r#"{"version":1,}"#, "it is damaged")] {
         fs::write(&choices, text).unwrap();
-        failed(machine.run(&["setup"]), explanation);
-        succeeded(machine.run(&["setup", "--remove", "--dry-run"]));
+        expect_failure(machine.run(&["setup"]), explanation);
+        expect_success(machine.run(&["setup", "--remove", "--dry-run"]));
     }
     fs::remove_file(choices).unwrap();
 
@@ -227,22 +227,22 @@ fn damaged_choices_and_edited_hooks_lose_nothing() {
     assert_eq!(machine.read(".config/aep-relay/notify.url"), "https://ntfy.example/secret-topic\n");
     assert_eq!(machine.read(".qwen/settings.json"), edited);
     let other = free_address();
-    succeeded(machine.run(&["setup", &format!("--port={}", other.port())]));
+    expect_success(machine.run(&["setup", &format!("--port={}", other.port())]));
     let moved = edited.replace(&machine.address.to_string(), &other.to_string());
     assert_eq!(machine.read(".qwen/settings.json"), moved);
 
     let split = moved.replacen(&other.to_string(), "team.example", 1);
     fs::write(machine.home.0.join(".qwen/settings.json"), split).unwrap();
-    failed(machine.run(&["setup"]), "only some hooks");
+    expect_failure(machine.run(&["setup"]), "only some hooks");
     let elsewhere = moved.replace(&other.to_string(), "team.example");
     fs::write(machine.home.0.join(".qwen/settings.json"), &elsewhere).unwrap();
-    assert!(succeeded(machine.run(&["setup"])).contains("still publishes to http://team.example"));
+    assert!(expect_success(machine.run(&["setup"])).contains("still publishes to http://team.example"));
     assert_eq!(machine.read(".qwen/settings.json"), elsewhere);
 
     // Without the launcher, hooks that cannot be removed would fail.
     fs::write(machine.home.0.join(".qwen/settings.json"), moved + ",").unwrap();
     let files = machine.files();
-    failed(machine.run(&["setup", "--remove"]), "not valid JSON");
+    expect_failure(machine.run(&["setup", "--remove"]), "not valid JSON");
     assert_eq!(machine.files(), files);
 }
 
@@ -251,16 +251,16 @@ fn hooks_in_a_directory_that_a_variable_named_are_removed_without_that_variable(
     let machine = Machine::new();
     let hook_flags = format!("--hook-flags={PATIENT}");
     let mut setup = machine.home.aep_relay(&["setup", &machine.port_flag(), "--agent=claude-code", &hook_flags]);
-    let _relay = machine.start_relay(&succeeded(setup.env("CLAUDE_CONFIG_DIR", "work").output().unwrap()));
-    let checked = succeeded(machine.run(&["doctor"]));
+    let _relay = machine.start_relay(&expect_success(setup.env("CLAUDE_CONFIG_DIR", "work").output().unwrap()));
+    let checked = expect_success(machine.run(&["doctor"]));
     assert!(checked.contains("the hooks of claude-code publish") && checked.contains("is not connected"), "{checked}");
     // Two paths of one file are edited once.
     symlink("work", machine.home.0.join(".claude")).unwrap();
-    succeeded(machine.run(&["setup", "--hook-flags=--keep-pii"]));
+    expect_success(machine.run(&["setup", "--hook-flags=--keep-pii"]));
     fs::remove_file(machine.home.0.join(".claude")).unwrap();
-    succeeded(setup.output().unwrap());
+    expect_success(setup.output().unwrap());
     assert!(machine.hook_command("work/settings.json").contains("hook claude-code"));
-    succeeded(machine.run(&["setup", "--remove"]));
+    expect_success(machine.run(&["setup", "--remove"]));
     assert_eq!(machine.read("work/settings.json"), "{}\n");
 }
 
@@ -269,8 +269,9 @@ fn only_the_users_own_settings_file_can_change_the_address_that_the_relay_listen
     let machine = Machine::new();
     let host = |printed: String| {
         let line = printed.lines().find(|line| line.contains("--history")).unwrap();
-        let settings =
-            succeeded(machine.shell(&format!("{line} check-config")).env("AEP_HOST", "127.0.0.2").output().unwrap());
+        let settings = expect_success(
+            machine.shell(&format!("{line} check-config")).env("AEP_HOST", "127.0.0.2").output().unwrap(),
+        );
         settings.lines().find(|line| line.starts_with("host ")).unwrap().to_owned()
     };
     assert!(host(machine.set_up(&[])).contains("127.0.0.1"));
@@ -283,7 +284,7 @@ fn only_the_users_own_settings_file_can_change_the_address_that_the_relay_listen
 
 #[test]
 fn invalid_choices_are_explained_and_change_nothing() {
-    let (machine, other) = (Machine::new(), Relay::plain());
+    let (machine, other) = (Machine::new(), Relay::start_default());
     let taken = format!("--port={}", other.address().port());
     for (flags, explanation) in [
         (&["--notify=ntfy.example/topic"][..], "not a valid URL"),
@@ -298,11 +299,11 @@ fn invalid_choices_are_explained_and_change_nothing() {
         (&["--port=0"], "fixed port"),
         (&[&taken], "another program listens"),
     ] {
-        failed(machine.run(&[&["setup", &machine.port_flag()], flags].concat()), explanation);
+        expect_failure(machine.run(&[&["setup", &machine.port_flag()], flags].concat()), explanation);
         assert_eq!(machine.files(), BTreeMap::new(), "{flags:?}");
     }
     fs::write(machine.home.0.join(".qwen/settings.json"), "{\"allow\": \"aep-relay tail\"").unwrap();
-    failed(machine.run(&["setup", &machine.port_flag()]), "--agent");
+    expect_failure(machine.run(&["setup", &machine.port_flag()]), "--agent");
     assert_eq!(machine.files().len(), 1);
     machine.set_up(&["--agent=claude-code"]);
 }
@@ -312,18 +313,18 @@ fn client_commands_send_the_token_of_setup_only_to_its_relay() {
     let machine = Machine::new();
     let _relay = machine.start_relay(&machine.set_up(&[]));
     let port = machine.address.port();
-    succeeded(machine.run(&["check", &machine.port_flag()]));
+    expect_success(machine.run(&["check", &machine.port_flag()]));
     let tail = ["tail", "--from=all", "--no-follow", &format!("--url=http://localhost:{port}/")];
-    assert!(succeeded(machine.run(&tail)).contains("canary"));
+    assert!(expect_success(machine.run(&tail)).contains("canary"));
 
-    failed(
+    expect_failure(
         machine.home.aep_relay(&["roster", &machine.port_flag()]).env("AEP_TOKEN", "wrong").output().unwrap(),
         "401",
     );
     let other = Relay::start(|options| {
         options.token(&machine.token());
     });
-    failed(machine.run(&["roster", &format!("--url=http://{}", other.address())]), "401");
+    expect_failure(machine.run(&["roster", &format!("--url=http://{}", other.address())]), "401");
 }
 
 #[test]
@@ -340,7 +341,7 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
     // Homebrew and Nix link to a directory for each version.
     fs::create_dir(at("bin")).unwrap();
     symlink(install("cellar/1"), at("bin/aep-relay")).unwrap();
-    succeeded(
+    expect_success(
         machine
             .home
             .command("aep-relay")
@@ -353,26 +354,26 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
     fs::remove_dir_all(at("cellar/1")).unwrap();
     fs::remove_file(at("bin/aep-relay")).unwrap();
     symlink(install("cellar/2"), at("bin/aep-relay")).unwrap();
-    succeeded(launch(short_path));
+    expect_success(launch(short_path));
 
     // mise puts the version's own directory in PATH. A hook has that PATH, and repairs the link for the services.
     fs::remove_file(at("bin/aep-relay")).unwrap();
     install("installs/3");
-    succeeded(launch(&at("installs/3")));
-    succeeded(launch(short_path));
+    expect_success(launch(&at("installs/3")));
+    expect_success(launch(short_path));
 
     // After a reboot, a service runs before any hook, and finds mise's shim.
     fs::remove_dir_all(at("installs")).unwrap();
     install(".local/share/mise/shims");
-    succeeded(launch(short_path));
+    expect_success(launch(short_path));
 
     // The user changes to `cargo install`.
     fs::remove_dir_all(at(".local/share/mise")).unwrap();
     let program = install(".cargo/bin");
-    succeeded(launch(&at(".config/aep-relay/libexec")));
+    expect_success(launch(&at(".config/aep-relay/libexec")));
 
     // Running setup through the launcher keeps the link's target.
-    succeeded(machine.home.command(at(".config/aep-relay/bin/aep-relay")).arg("setup").output().unwrap());
+    expect_success(machine.home.command(at(".config/aep-relay/bin/aep-relay")).arg("setup").output().unwrap());
     assert_eq!(fs::read_link(at(".config/aep-relay/libexec/aep-relay")).unwrap(), program.canonicalize().unwrap());
     assert_eq!(machine.read(".qwen/settings.json"), hooks);
 
@@ -386,21 +387,21 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
 fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
     let machine = Machine::new();
     let _relay = machine.start_relay(&machine.set_up(&[&format!("--hook-flags={PATIENT}")]));
-    let (open, closed) = (Relay::plain(), free_address());
+    let (open, closed) = (Relay::start_default(), free_address());
     let protected = Relay::start(|options| {
         options.token("another-token");
     });
     for (address, explanation) in
         [(open.address(), "requires no token"), (protected.address(), "refuses the token"), (closed, "does not answer")]
     {
-        let output = in_terminal(&machine.home, &format!("setup --yes --link http://{address}")).output().unwrap();
+        let output = terminal_command(&machine.home, &format!("setup --yes --link http://{address}")).output().unwrap();
         assert!(!String::from_utf8_lossy(&output.stdout).contains('█'));
-        failed(output, explanation);
+        expect_failure(output, explanation);
     }
 }
 
 /// Returns a command that runs `aep-relay` in a pseudo-terminal.
-pub fn in_terminal(home: &Home, arguments: &str) -> Command {
+pub fn terminal_command(home: &TempHome, arguments: &str) -> Command {
     let mut script = home.command(crate::support::require::program("script"));
     script.env("PROGRAM", env!("CARGO_BIN_EXE_aep-relay"));
     script.args(["--quiet", "--return", "--command", &format!("\"$PROGRAM\" {arguments}"), "/dev/null"]);

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::hooks::TOKEN;
 use crate::support::program::expect_success;
 use crate::support::proxy::Proxy;
-use crate::support::wait::wait_within;
+use crate::support::wait::wait_with_timeout;
 use crate::support::*;
 use crate::{namespace, tool};
 
@@ -30,13 +30,13 @@ struct ClientProcess {
 
 impl ClientProcess {
     fn start(command: &mut Command, address: SocketAddr) -> Self {
-        let log = scratch("client.log");
+        let log = scratch_path("client.log");
         let file = File::create(&log).unwrap();
         command.env("AEP_URL", format!("http://{address}")).env("AEP_TOKEN", TOKEN);
         Self { child: command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(), log }
     }
 
-    fn command(arguments: &[&str], address: SocketAddr) -> Self {
+    fn start_subcommand(arguments: &[&str], address: SocketAddr) -> Self {
         Self::start(Command::new(env!("CARGO_BIN_EXE_aep-relay")).env_clear().args(arguments), address)
     }
 
@@ -45,8 +45,8 @@ impl ClientProcess {
     }
 
     #[track_caller]
-    fn expect(&self, text: &str, timeout: Duration) {
-        wait_within(timeout, text, || self.log().contains(text));
+    fn expect_output(&self, text: &str, timeout: Duration) {
+        wait_with_timeout(timeout, text, || self.log().contains(text));
     }
 }
 
@@ -57,32 +57,32 @@ impl Drop for ClientProcess {
     }
 }
 
-fn relay_with_wire() -> (Relay, Proxy) {
+fn relay_behind_proxy() -> (Relay, Proxy) {
     let relay = Relay::start(|options| {
         options.token(TOKEN).env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", scratch_directory("data").display());
     });
-    let wire = Proxy::narrow(relay.address());
+    let wire = Proxy::with_small_buffer(relay.address());
     (relay, wire)
 }
 
 /// Starts `tail`, and returns once it has printed an event.
-fn tail(flags: &[&str], relay: &Relay, address: SocketAddr) -> ClientProcess {
-    let tail = ClientProcess::command(&[&["tail", "--from=all"], flags].concat(), address);
+fn start_tail(flags: &[&str], relay: &Relay, address: SocketAddr) -> ClientProcess {
+    let tail = ClientProcess::start_subcommand(&[&["tail", "--from=all"], flags].concat(), address);
     relay.publish(&[event("s", 0).id("first").build()]);
-    tail.expect("first", RECOVERY);
+    tail.expect_output("first", RECOVERY);
     tail
 }
 
 /// The cases run at once, because each waits for a timeout.
 #[test]
 #[ignore = "needs python3"]
-fn clients_leave_a_silent_link_and_keep_a_slow_or_idle_one() {
-    let (relay, wire) = relay_with_wire();
-    let idle = [tail(&[], &relay, wire.address), tail(&["--ws"], &relay, wire.address)];
+fn clients_drop_a_silent_connection_and_keep_a_slow_or_idle_one() {
+    let (relay, wire) = relay_behind_proxy();
+    let idle = [start_tail(&[], &relay, wire.address), start_tail(&["--ws"], &relay, wire.address)];
     thread::scope(|scope| {
         scope.spawn(|| tail_resumes_after_silence(&[]));
         scope.spawn(|| tail_resumes_after_silence(&["--ws"]));
-        scope.spawn(tail_receives_an_event_that_takes_longer_than_a_ping_may);
+        scope.spawn(tail_receives_an_event_slower_than_the_ping_timeout);
         scope.spawn(pub_waits_while_its_upload_is_paused);
         scope.spawn(send_fails_before_its_wait_is_over);
         scope.spawn(the_worker_resumes_after_silence);
@@ -93,52 +93,53 @@ fn clients_leave_a_silent_link_and_keep_a_slow_or_idle_one() {
 }
 
 fn tail_resumes_after_silence(flags: &[&str]) {
-    let (relay, wire) = relay_with_wire();
-    let tail = tail(flags, &relay, wire.address);
-    wire.silence();
+    let (relay, wire) = relay_behind_proxy();
+    let tail = start_tail(flags, &relay, wire.address);
+    wire.blackhole_connections();
     relay.publish(&[event("s", 1).id("second").build()]);
-    tail.expect("second", RECOVERY);
+    tail.expect_output("second", RECOVERY);
 }
 
-fn tail_receives_an_event_that_takes_longer_than_a_ping_may() {
-    let (relay, wire) = relay_with_wire();
-    let tail = tail(&["--ws"], &relay, wire.address);
+fn tail_receives_an_event_slower_than_the_ping_timeout() {
+    let (relay, wire) = relay_behind_proxy();
+    let tail = start_tail(&["--ws"], &relay, wire.address);
     wire.throttle(SLOW);
-    relay.publish(&[event("s", 1).id("large").text("pad", &"x".repeat(2_000_000)).build()]);
-    tail.expect("large", RECOVERY);
+    relay.publish(&[event("s", 1).id("large").string_field("pad", &"x".repeat(2_000_000)).build()]);
+    tail.expect_output("large", RECOVERY);
     assert!(!tail.log().contains("disconnected"));
 }
 
 /// A busy relay pauses an upload for longer than a vanished peer may be silent.
 fn pub_waits_while_its_upload_is_paused() {
-    let (_relay, wire) = relay_with_wire();
-    let file = scratch("paused.json");
-    fs::write(&file, event("s", 0).text("pad", &"x".repeat(7_000_000)).build()).unwrap();
-    wire.hold(true, true);
-    let mut publisher = ClientProcess::command(&["pub", file.to_str().unwrap()], wire.address);
+    let (_relay, wire) = relay_behind_proxy();
+    let file = scratch_path("paused.json");
+    fs::write(&file, event("s", 0).string_field("pad", &"x".repeat(7_000_000)).build()).unwrap();
+    wire.hold_traffic(true, true);
+    let mut publisher = ClientProcess::start_subcommand(&["pub", file.to_str().unwrap()], wire.address);
     wait_until("the upload begins", || wire.has_connected());
     let paused = Instant::now();
-    wait_within(RECOVERY, "the pause is over", || paused.elapsed() > Duration::from_secs(20));
-    wire.release();
+    wait_with_timeout(RECOVERY, "the pause is over", || paused.elapsed() > Duration::from_secs(20));
+    wire.release_traffic();
     assert!(publisher.child.wait().unwrap().success());
     assert_eq!(publisher.log(), "");
 }
 
 fn send_fails_before_its_wait_is_over() {
-    let (relay, wire) = relay_with_wire();
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
-    agent.text(event("s", 0).build());
-    agent.sync();
-    let mut send = ClientProcess::command(&["send", "s", "pause", "--wait=10m"], wire.address);
-    assert_eq!(agent.json()["type"], "control.pause");
-    wire.silence();
-    send.expect("timed out waiting for the relay; the agent may still act", RECOVERY);
+    let (relay, wire) = relay_behind_proxy();
+    let mut agent =
+        Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.send_text(event("s", 0).build());
+    agent.sync_with_ping();
+    let mut send = ClientProcess::start_subcommand(&["send", "s", "pause", "--wait=10m"], wire.address);
+    assert_eq!(agent.read_json()["type"], "control.pause");
+    wire.blackhole_connections();
+    send.expect_output("timed out waiting for the relay; the agent may still act", RECOVERY);
     assert_eq!(send.child.wait().unwrap().code(), Some(1));
 }
 
 fn the_worker_resumes_after_silence() {
     let python = require::program("python3");
-    let (relay, wire) = relay_with_wire();
+    let (relay, wire) = relay_behind_proxy();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/worker.py");
     let worker = ClientProcess::start(tool::command(python, &relay).arg(script), wire.address);
     wait_until("the worker subscribes", || relay.get("/aep/api/subscriptions").json().to_string().contains("tasks"));
@@ -152,38 +153,38 @@ fn the_worker_resumes_after_silence() {
     };
     // The worker reads its stream only after the response to its subscription, which must therefore not be lost.
     submit("dust");
-    worker.expect("working on: dust", RECOVERY);
-    wire.silence();
+    worker.expect_output("working on: dust", RECOVERY);
+    wire.blackhole_connections();
     submit("sweep");
     // The task's ack timeout is 30 seconds.
-    worker.expect("working on: sweep", Duration::from_secs(30));
+    worker.expect_output("working on: sweep", Duration::from_secs(30));
 }
 
 #[test]
 #[ignore = "needs network namespaces"]
 fn commands_notice_that_their_network_has_gone() {
-    namespace::run(lose_the_network);
+    namespace::run(check_network_loss);
 }
 
 /// Runs in a network namespace, because it takes the network down.
-fn lose_the_network() {
+fn check_network_loss() {
     namespace::assert_isolated();
-    let (relay, wire) = relay_with_wire();
-    let tail = tail(&[], &relay, relay.address());
+    let (relay, wire) = relay_behind_proxy();
+    let tail = start_tail(&[], &relay, relay.address());
     let notify = ["notify", "--format=ntfy", &format!("--to=http://{}/topic", relay.address())];
-    let notify = ClientProcess::command(&notify, relay.address());
-    notify.expect("watching the relay", RECOVERY);
-    let file = scratch("large.json");
-    fs::write(&file, event("s", 1).text("pad", &"x".repeat(7_000_000)).build()).unwrap();
+    let notify = ClientProcess::start_subcommand(&notify, relay.address());
+    notify.expect_output("watching the relay", RECOVERY);
+    let file = scratch_path("large.json");
+    fs::write(&file, event("s", 1).string_field("pad", &"x".repeat(7_000_000)).build()).unwrap();
     wire.throttle(SLOW);
-    let publisher = ClientProcess::command(&["pub", file.to_str().unwrap()], wire.address);
+    let publisher = ClientProcess::start_subcommand(&["pub", file.to_str().unwrap()], wire.address);
     wait_until("the upload begins", || wire.has_connected());
     // A queue that drops packets would not do: the kernel takes that for local congestion, and counts no probe.
     expect_success(Command::new("ip").args(["link", "set", "lo", "down"]));
     // Their read timeouts are longer than this.
-    wait_within(Duration::from_secs(30), "each subscriber reports the failure", || {
+    wait_with_timeout(Duration::from_secs(30), "each subscriber reports the failure", || {
         [&tail, &notify].iter().all(|client| client.log().contains("trying again"))
     });
     // An upload fails 20 seconds after them. Its write timeout would take 45.
-    publisher.expect("trying again", Duration::from_secs(35));
+    publisher.expect_output("trying again", Duration::from_secs(35));
 }

@@ -9,7 +9,7 @@ use crate::support::*;
 use crate::tool::{self, Program};
 
 /// Starts a relay and returns it with its URL.
-fn start() -> (Relay, String) {
+fn start_tls_relay() -> (Relay, String) {
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared());
     });
@@ -19,14 +19,14 @@ fn start() -> (Relay, String) {
 
 #[test]
 #[ignore = "needs openssl and curl"]
-fn curl_publishes_and_replays_with_both_versions() {
+fn curl_publishes_and_replays_with_both_tls_versions() {
     let curl = require::program("curl");
-    let (relay, url) = start();
+    let (relay, url) = start_tls_relay();
     for (seq, options) in (1..).zip([["--tls-max", "1.2"], ["--tlsv1.3", "--http2"], ["--tlsv1.3", "--http1.0"]]) {
         let run = |path: &str, arguments: &[&str]| {
             let mut command = tool::command(&curl, &relay);
-            command.args(["-q", "-sSf", "--cacert"]).arg(Certificate::ca()).args(options).args(arguments);
-            Program::start(command.arg(format!("{url}{path}"))).rest().concat()
+            command.args(["-q", "-sSf", "--cacert"]).arg(Certificate::ca_path()).args(options).args(arguments);
+            Program::start(command.arg(format!("{url}{path}"))).read_remaining_lines().concat()
         };
         let event = event("s", seq).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(100_000))).build();
         assert_eq!(run("/events", &["-H", "Content-Type: application/json", "-d", &event]), r#"{"accepted":1}"#);
@@ -38,19 +38,19 @@ fn curl_publishes_and_replays_with_both_versions() {
 #[ignore = "needs Python and openssl"]
 fn the_python_sdk_emits_and_consumes() {
     let python = interpreter();
-    let (relay, url) = start();
+    let (relay, url) = start_tls_relay();
     let script = |name: &str| -> Command {
         let mut command = tool::command(&python, &relay);
         command.arg("-B").arg(format!("{}/tests/interop/{name}", env!("CARGO_MANIFEST_DIR")));
-        command.env("RELAY_URL", &url).env("SSL_CERT_FILE", Certificate::ca()).env("EVENTS", "5");
+        command.env("RELAY_URL", &url).env("SSL_CERT_FILE", Certificate::ca_path()).env("EVENTS", "5");
         command
     };
     let consumers = ["blocking", "asyncio"].map(|flavour| Program::start(script("consume.py").env("FLAVOUR", flavour)));
-    wait_until("both consumers are subscribed", || relay.count("subscribers") == 2);
-    let emitted = Program::start(&mut script("emit.py")).rest();
+    wait_until("both consumers are subscribed", || relay.health_count("subscribers") == 2);
+    let emitted = Program::start(&mut script("emit.py")).read_remaining_lines();
     assert_eq!(emitted.len(), 5);
     for mut consumer in consumers {
-        emitted.iter().for_each(|event| assert!(consumer.line().contains(event), "{event}"));
+        emitted.iter().for_each(|event| assert!(consumer.expect_line().contains(event), "{event}"));
     }
 }
 
@@ -58,9 +58,9 @@ fn the_python_sdk_emits_and_consumes() {
 #[ignore = "needs Chromium and openssl"]
 fn chromium_receives_over_https_and_wss() {
     let chromium = Chromium::find();
-    let (relay, url) = start();
+    let (relay, url) = start_tls_relay();
     let mut page = Page::open(&chromium, &relay, &format!("{url}/healthz"));
-    page.wait("the page has loaded", "location.protocol === 'https:' && document.readyState === 'complete'");
+    page.wait_until_true("the page has loaded", "location.protocol === 'https:' && document.readyState === 'complete'");
     page.evaluate(
         r#"window.seen = [];
         new EventSource("/stream").addEventListener("run.started", (message) => seen.push(message.data));
@@ -72,7 +72,7 @@ fn chromium_receives_over_https_and_wss() {
         };
         true"#,
     );
-    wait_until("both connections are subscribed", || relay.count("subscribers") == 2);
+    wait_until("both connections are subscribed", || relay.health_count("subscribers") == 2);
     relay.publish(&[event("encrypted", 1).kind("run.started").build()]);
-    page.wait("both have the event", "seen.filter((text) => text.includes('encrypted')).length === 2");
+    page.wait_until_true("both have the event", "seen.filter((text) => text.includes('encrypted')).length === 2");
 }

@@ -15,7 +15,7 @@ const LINE_DEADLINE: Duration = Duration::from_secs(60);
 /// Returns the only code block in `language` on a page of the manual.
 #[track_caller]
 #[allow(dead_code, reason = "not every suite that includes this file runs the manual's examples")]
-pub fn manual_block(page: &str, language: &str) -> String {
+pub fn manual_code_block(page: &str, language: &str) -> String {
     let text = std::fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("docs").join(page)).unwrap();
     let fence = format!("```{language}\n");
     let blocks: Vec<&str> = text.split(&fence).skip(1).filter_map(|rest| rest.split("```").next()).collect();
@@ -73,7 +73,7 @@ impl Program {
     }
 
     #[track_caller]
-    pub fn line(&mut self) -> String {
+    pub fn expect_line(&mut self) -> String {
         self.next_line().expect("a line before the program ends")
     }
 
@@ -85,7 +85,7 @@ impl Program {
 
     /// Everything to the end of a program that succeeds.
     #[track_caller]
-    pub fn rest(mut self) -> Vec<String> {
+    pub fn read_remaining_lines(mut self) -> Vec<String> {
         let mut lines = Vec::new();
         while let Some(line) = self.next_line() {
             lines.push(line);

@@ -4,27 +4,27 @@ mod cards;
 mod client;
 #[cfg(feature = "client")]
 mod demo;
-mod fields;
-mod fleet;
 mod inbox;
+mod initial_load;
 #[cfg(feature = "client")]
 mod layout;
 mod links;
+mod many_sessions;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, reason = "the cluster suite uses the rest")]
 #[path = "../cluster/nats.rs"]
 mod nats;
-mod odd_events;
-mod open_list;
-mod opening;
-mod past;
+mod nonconforming_events;
+mod open_questions;
 #[cfg(feature = "client")]
 mod proxied;
 mod questions;
 #[cfg(feature = "client")]
 mod recordings;
-mod silent;
+mod schema_members;
+mod silent_sessions;
 mod slow_links;
+mod stored_history;
 mod terminal;
 
 use std::time::SystemTime;
@@ -50,21 +50,21 @@ const STOP_CLOCK: &str = "(() => {
 /// Returns a question that is asked now. The page does not count an old one as waiting.
 fn question(session: &str, seq: u64) -> EventBuilder {
     let now = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
-    event(session, seq).kind("attention.requested").text("time", &now)
+    event(session, seq).kind("attention.requested").string_field("time", &now)
 }
 
 /// Returns the data of a question with the options Allow and Deny.
-fn permission(prompt: &str) -> Value {
+fn permission_data(prompt: &str) -> Value {
     let options = json!([{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}]);
     json!({"kind": "permission", "prompt": prompt, "options": options})
 }
 
 /// Events of a run in the session `s1`, each some time behind the one before it.
-struct Run {
+struct RunEvents {
     times: Value,
 }
 
-impl Run {
+impl RunEvents {
     /// It begins now, as the page has it.
     fn begin(page: &mut Page) -> Self {
         let times = "Array.from({ length: 20 }, (_, seq) => new Date(Date.now() + 700 * seq).toISOString())";
@@ -73,7 +73,7 @@ impl Run {
 
     fn event(&self, kind: &str, seq: u64, data: &str) -> EventBuilder {
         let time = self.times[seq as usize].as_str().unwrap();
-        event("s1", seq).kind(kind).text("time", time).text("run", "r1").data(data)
+        event("s1", seq).kind(kind).string_field("time", time).string_field("run", "r1").data(data)
     }
 }
 
@@ -81,27 +81,27 @@ impl Run {
 #[track_caller]
 fn wait_for_count(page: &mut Page, selector: &str, count: usize) {
     let expression = format!("document.querySelectorAll({}).length === {count}", Value::from(selector));
-    page.wait(&format!("{count} of {selector}"), &expression);
+    page.wait_until_true(&format!("{count} of {selector}"), &expression);
 }
 
 /// Types and sessions of the events in the list, the newest first.
-fn listed(page: &mut Page) -> Vec<String> {
+fn listed_events(page: &mut Page) -> Vec<String> {
     let types = "[...document.querySelectorAll('#log summary .type')].map((type) => type.textContent)";
     page.evaluate(types).as_array().unwrap().iter().map(|text| text.as_str().unwrap().to_owned()).collect()
 }
 
 /// The next command that the agent is handed; its answer goes out at once.
 #[track_caller]
-fn obey(agent: &mut Ws, run: &Run, seq: u64) -> Value {
-    let command = agent.json();
+fn accept_next_command(agent: &mut Ws, run: &RunEvents, seq: u64) -> Value {
+    let command = agent.read_json();
     let cause = command["id"].as_str().expect("a command");
-    agent.text(run.event("control.accepted", seq, "{}").text("cause", cause).build());
+    agent.send_text(run.event("control.accepted", seq, "{}").string_field("cause", cause).build());
     command
 }
 
 #[test]
 #[ignore = "needs Chromium, axe-core and curl"]
-fn a_person_watches_from_the_first_event_to_a_command() {
+fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     let program = Chromium::find();
     let mut relay = Relay::start(|options| {
         options.token("sesame");
@@ -110,22 +110,22 @@ fn a_person_watches_from_the_first_event_to_a_command() {
     let mut page = Page::open(&program, &relay, &format!("http://127.0.0.1:{port}/"));
 
     // The token, by keys alone: the field has the focus.
-    page.wait("the token is asked for", "document.activeElement.id === 'token'");
-    page.inspect("watch-token");
-    page.enter("open sesame");
-    page.wait_for("#denied", "rejected this token");
-    page.enter("sesame");
+    page.wait_until_true("the token is asked for", "document.activeElement.id === 'token'");
+    page.screenshot_and_audit("watch-token");
+    page.type_and_submit("open sesame");
+    page.wait_for_text("#denied", "rejected this token");
+    page.type_and_submit("sesame");
 
     // The line that an empty relay shows is one that works.
-    page.wait_for("#first", "Nothing has been published yet");
-    page.inspect("watch-empty");
-    let run = Run::begin(&mut page);
+    page.wait_for_text("#first", "Nothing has been published yet");
+    page.screenshot_and_audit("watch-empty");
+    let run = RunEvents::begin(&mut page);
     let line = page.evaluate("document.querySelector('#hello').textContent");
     require::program("curl");
     let output = tool::command("sh", &relay).args(["-c", line.as_str().unwrap()]).env("AEP_TOKEN", "sesame").output();
     assert_eq!(String::from_utf8(output.unwrap().stdout).unwrap(), r#"{"accepted":1}"#, "{line}");
-    page.wait_for("#log .type", "run.started");
-    page.wait_for("#sessions .name", "s1");
+    page.wait_for_text("#log .type", "run.started");
+    page.wait_for_text("#sessions .name", "s1");
 
     // A session, followed.
     let tool = |name: &str, id: &str, more: &str| format!(r#"{{"tool":{{"name":"{name}","call_id":"{id}"}}{more}}}"#);
@@ -139,69 +139,69 @@ fn a_person_watches_from_the_first_event_to_a_command() {
         run.event("tool.requested", 6, &tool("Edit", "c", "")).build(),
     ]);
     page.press("#sessions button", "s1");
-    page.wait_for("#spans .done .label", "Read");
-    page.wait_for("#spans .failed .label", "Bash: <b>exit 101</b>");
-    page.wait_for("#spans .open .label", "Edit");
+    page.wait_for_text("#spans .done .label", "Read");
+    page.wait_for_text("#spans .failed .label", "Bash: <b>exit 101</b>");
+    page.wait_for_text("#spans .open .label", "Edit");
     page.press("#log summary", "exit 101");
-    page.wait_for("#log pre", "\"call_id\": \"b\"");
-    page.inspect("watch-session");
+    page.wait_for_text("#log pre", "\"call_id\": \"b\"");
+    page.screenshot_and_audit("watch-session");
     page.press("#log summary", "exit 101");
 
     // A filter, which the relay applies, and which a reload keeps, as it keeps the session and the token.
     page.evaluate("document.querySelector('#query').focus()");
-    page.enter("type=tool.* severity>=warning");
-    page.wait("the filter", "document.querySelectorAll('#log summary').length === 1");
-    assert_eq!(listed(&mut page), ["tool.failed"]);
+    page.type_and_submit("type=tool.* severity>=warning");
+    page.wait_until_true("the filter", "document.querySelectorAll('#log summary').length === 1");
+    assert_eq!(listed_events(&mut page), ["tool.failed"]);
     page.reload();
-    page.wait("the filter", "document.querySelectorAll('#log summary').length === 1");
-    page.wait_for("#spans .open .label", "Edit");
+    page.wait_until_true("the filter", "document.querySelectorAll('#log summary').length === 1");
+    page.wait_for_text("#spans .open .label", "Edit");
     page.evaluate("document.querySelector('#query').focus()");
-    page.enter("severity>warning");
-    page.wait_for("#wrong", "not a valid condition");
-    page.enter("");
-    page.wait("all events", "document.querySelectorAll('#log summary').length === 6");
-    page.wait_for("#link", "live");
+    page.type_and_submit("severity>warning");
+    page.wait_for_text("#wrong", "not a valid condition");
+    page.type_and_submit("");
+    page.wait_until_true("all events", "document.querySelectorAll('#log summary').length === 6");
+    page.wait_for_text("#link", "live");
 
     // The list of all sessions loads after the page is live, and must be complete before the relay stops.
     page.press("#shut", "✕");
     wait_for_count(&mut page, "#log summary", 6);
     page.press("#sessions button", "s1");
     wait_for_count(&mut page, "#log summary", 6);
-    assert_eq!(page.complaints(), Vec::<String>::new());
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 
     // A restart, behind which some of a session is gone, and another has begun.
-    assert_eq!(relay.term().code(), Some(0));
-    page.wait_for("#log .note", "Disconnected: the relay shut down");
+    assert_eq!(relay.terminate().code(), Some(0));
+    page.wait_for_text("#log .note", "Disconnected: the relay shut down");
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_PORT", port);
     });
     relay.publish(&[
         run.event("progress.status", 9, r#"{"message":"goes on"}"#).build(),
-        run.event("run.started", 1, "{}").text("session", "s2").build(),
+        run.event("run.started", 1, "{}").string_field("session", "s2").build(),
     ]);
-    page.wait_for("#log .note", "Reconnected after");
-    page.wait_for("#log .note", "Gap: the relay has lost its history");
-    page.wait_for("#log .says", "goes on");
+    page.wait_for_text("#log .note", "Reconnected after");
+    page.wait_for_text("#log .note", "Gap: the relay has lost its history");
+    page.wait_for_text("#log .says", "goes on");
     page.press("#shut", "✕");
-    page.wait_for("#log .of", "s2");
-    assert_eq!(listed(&mut page).len(), 8, "each event once");
+    page.wait_for_text("#log .of", "s2");
+    assert_eq!(listed_events(&mut page).len(), 8, "each event once");
     page.press("#sessions button", "s1");
-    let refused = page.complaints();
+    let refused = page.take_browser_errors();
     assert!(refused.iter().all(|text| text.contains("net::ERR_CONNECTION_REFUSED")), "{refused:?}");
 
     // A command to the one agent that emits, and what it says to it.
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", CAPABILITIES);
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", CAPABILITIES);
     let asks = r#"{"kind":"permission","prompt":"May I push?","options":[{"id":"yes","label":"Allow"},{"id":"no"}]}"#;
-    agent.text(run.event("attention.requested", 10, asks).id("asks").severity("notice").build());
-    page.wait_for(".question pre", "May I push?");
+    agent.send_text(run.event("attention.requested", 10, asks).id("asks").severity("notice").build());
+    page.wait_for_text(".question pre", "May I push?");
     page.press("#commands button", "Pause agent");
-    assert_eq!(obey(&mut agent, &run, 11)["type"], "control.pause");
-    page.wait_for("#told", "Pause agent: accepted by coder");
-    page.inspect("watch-commands");
+    assert_eq!(accept_next_command(&mut agent, &run, 11)["type"], "control.pause");
+    page.wait_for_text("#told", "Pause agent: accepted by coder");
+    page.screenshot_and_audit("watch-commands");
     page.press(".question button:enabled", "Allow");
-    let answer = obey(&mut agent, &run, 12);
+    let answer = accept_next_command(&mut agent, &run, 12);
     assert_eq!((&answer["subject"], &answer["data"]["answer"]["option"]), (&"asks".into(), &"yes".into()));
-    page.wait_for(".question .status", "Allow: accepted by coder");
+    page.wait_for_text(".question .status", "Allow: accepted by coder");
     let offered = page.evaluate("document.querySelector('#commands').textContent.includes('Cancel')");
     assert_eq!(offered, false, "the agent takes no cancel");
 
@@ -210,27 +210,27 @@ fn a_person_watches_from_the_first_event_to_a_command() {
         (1..=5000).map(|seq| event("many", seq).data(&format!(r#"{{"name":"{seq}"}}"#)).build()).collect();
     page.press("#shut", "✕");
     relay.publish(&many);
-    page.wait_for("#log .says", "5000");
+    page.wait_for_text("#log .says", "5000");
     assert_eq!(page.evaluate("document.querySelector('#log').childElementCount"), 500);
-    assert_eq!(page.complaints(), Vec::<String>::new());
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
 /// `OPEN_PAGES=100` opens so many; usually they are 20.
 #[test]
 #[ignore = "needs Chromium"]
-fn pages_that_are_open_cost_nobody_an_event() {
+fn many_open_pages_cause_no_dropped_events() {
     let program = Chromium::find();
     let pages = std::env::var("OPEN_PAGES").map_or(20, |pages| pages.parse().expect("a number of pages"));
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let port = relay.address().port();
     let mut page = Page::open(&program, &relay, &format!("http://127.0.0.1:{port}/"));
-    page.wait_for("#link", "live");
+    page.wait_for_text("#link", "live");
     // All tabs share one origin, to which a browser opens at most six HTTP connections.
     for _ in 1..pages {
         page.open_tab(&format!("http://127.0.0.1:{port}/"));
-        page.wait_for("#link", "live");
+        page.wait_for_text("#link", "live");
     }
-    wait_until("each tab has one subscription", || relay.count("subscribers") == pages);
+    wait_until("each tab has one subscription", || relay.health_count("subscribers") == pages);
     let mut client = Sse::open(&relay, "/stream");
     for first in (1..=3000).step_by(50) {
         let events: Vec<String> =
@@ -238,6 +238,6 @@ fn pages_that_are_open_cost_nobody_an_event() {
         relay.publish(&events);
         client.expect(&events);
     }
-    page.wait_for("#log .says", "3000");
+    page.wait_for_text("#log .says", "3000");
     assert_eq!([relay.metric("dropped", ""), relay.metric("slow_consumers", "")], [0, 0]);
 }

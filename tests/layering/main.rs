@@ -6,15 +6,15 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
-mod load;
-mod parts;
+mod load_generator;
+mod private_fields;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use sources::{Source, collect, load_sources, report, sources};
+use sources::{Source, assert_no_violations, collect_rust_files, load_generator_sources, relay_sources};
 
 /// What each room of `src/` may see of the others, by path prefix. A room may always see itself; a room without a row
 /// fails the test.
@@ -90,7 +90,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
     (
         &["Instant::now", ".elapsed()"],
         &[
-            "auth/refresh.rs",
+            "auth/key_refresh.rs",
             "engine/clock.rs",
             "cluster/",
             "ops/log/",
@@ -107,7 +107,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
     (
         &["SystemTime::now", "clock::now_ms"],
         &[
-            "auth/refresh.rs",
+            "auth/key_refresh.rs",
             "auth/verifier.rs",
             "commands/jwt.rs",
             "engine/clock.rs",
@@ -127,13 +127,13 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/machine.rs",
             "ops/metrics/process.rs",
             "ops/platform.rs",
-            "ops/renewable.rs",
+            "ops/renewable_file.rs",
             "server.rs",
             "server/preflight.rs",
             "server/snapshot.rs",
             "store/backup.rs",
             "store/directory.rs",
-            "store/history/absence.rs",
+            "store/history/disabled_runs.rs",
             "store/accounts/policy.rs",
             "store/postgres/tls.rs",
             "commands/client/hook/",
@@ -165,7 +165,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &[
             "admin/tail.rs",
             "base/listen_address.rs",
-            "cluster/nats/payload.rs",
+            "cluster/nats/payload_limit.rs",
             "commands/connection.rs",
             "commands/http.rs",
             "engine/",
@@ -232,36 +232,38 @@ const STD_ONLY: &[&str] = &["base", "limits"];
 
 #[test]
 fn imports_point_down_only() {
-    report(sources().iter().flat_map(crossed_arrows));
+    assert_no_violations(relay_sources().iter().flat_map(forbidden_imports));
 }
 
 #[test]
-fn clock_sockets_files_and_threads_have_one_home() {
-    report(sources().iter().flat_map(strays));
+fn clock_sockets_files_and_threads_are_used_only_in_allowed_modules() {
+    assert_no_violations(relay_sources().iter().flat_map(restricted_api_violations));
 }
 
 #[test]
-fn the_foundation_stands_on_std_alone() {
-    report(sources().iter().flat_map(foreign_crates));
+fn base_and_limits_depend_only_on_std() {
+    assert_no_violations(relay_sources().iter().flat_map(external_crate_violations));
 }
 
 #[test]
-fn every_file_says_what_it_owns() {
-    let all = sources().into_iter().chain(load_sources());
-    report(all.filter(|s| !s.text.starts_with("//! ")).map(|s| format!("{}: no `//!`", s.path)));
+fn every_file_starts_with_a_module_comment() {
+    let all = relay_sources().into_iter().chain(load_generator_sources());
+    assert_no_violations(all.filter(|s| !s.text.starts_with("//! ")).map(|s| format!("{}: no `//!`", s.path)));
 }
 
 #[test]
-fn no_file_imports_another_that_imports_it() {
-    report(circles(&sources()).into_iter().chain(circles(&load_sources())));
+fn files_have_no_import_cycles() {
+    assert_no_violations(
+        find_import_cycles(&relay_sources()).into_iter().chain(find_import_cycles(&load_generator_sources())),
+    );
 }
 
 /// The imports that make circles of files. What a file has of the module that it is a part of is no import.
-fn circles(sources: &[Source]) -> Vec<String> {
+fn find_import_cycles(sources: &[Source]) -> Vec<String> {
     let modules: BTreeMap<String, &str> =
-        sources.iter().map(|source| (source.module().join("::"), source.path.as_str())).collect();
+        sources.iter().map(|source| (source.module_path().join("::"), source.path.as_str())).collect();
     let of = |source: &Source| {
-        let own = source.module().join("::");
+        let own = source.module_path().join("::");
         let module_of = |path: String| {
             let ends = path.match_indices("::").map(|(at, _)| at).chain([path.len()]);
             ends.filter_map(|end| modules.get_key_value(&path[..end])).last().map(|(module, _)| module.clone())
@@ -290,42 +292,44 @@ fn circles(sources: &[Source]) -> Vec<String> {
 }
 
 #[test]
-fn a_circle_is_seen_through_any_number_of_files() {
+fn import_cycle_through_several_files_is_detected() {
     let source = |path: &str, text: &str| Source { path: path.to_owned(), text: text.to_owned() };
     let leads_in = source("relay/mod.rs", "mod a;\nmod b;\nmod c;\nuse a::A;");
     let leaf = source("relay/c.rs", "use super::Relay;");
     let straight = [source("relay/a.rs", "use crate::relay::b::B;"), source("relay/b.rs", "use super::c::C;")];
     let [a, b] = straight;
-    assert_eq!(circles(&[leads_in, leaf, a, b]), Vec::<String>::new(), "a part may name its whole");
+    assert_eq!(find_import_cycles(&[leads_in, leaf, a, b]), Vec::<String>::new(), "a part may name its whole");
     let a = source("relay/a.rs", "use crate::relay::b::{B, D};");
     let b = source("relay/b.rs", "mod inner;\nfn f() { inner::g() }");
     let inner = source("relay/b/inner.rs", "use super::super::a::A;\n#[cfg(test)]\nmod tests { use crate::relay::c; }");
     assert_eq!(
-        circles(&[a, b, inner]),
+        find_import_cycles(&[a, b, inner]),
         ["relay::a → relay::b", "relay::b → relay::b::inner", "relay::b::inner → relay::a"]
             .map(|import| format!("{import} is in a circle"))
     );
 }
 
 #[test]
-fn every_guard_on_the_authors_page_exists() {
-    let page = sources().into_iter().find(|source| source.path == "protocol/mod.rs").unwrap().text;
-    let guards = guards(&page);
+fn every_test_cited_in_the_protocol_module_docs_exists() {
+    let page = relay_sources().into_iter().find(|source| source.path == "protocol/mod.rs").unwrap().text;
+    let guards = cited_tests(&page);
     assert!(guards.len() > 30, "the page names its guards");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
-    collect(&root.join("src"), &mut files);
-    collect(&root.join("tests"), &mut files);
+    collect_rust_files(&root.join("src"), &mut files);
+    collect_rust_files(&root.join("tests"), &mut files);
     let exists = |(file, test): &(String, String)| {
         let ends = [format!("/{file}.rs"), format!("/{file}/mod.rs"), format!("/{file}/tests.rs")];
         let of_file = files.iter().filter(|path| ends.iter().any(|end| path.to_str().unwrap().ends_with(end)));
         of_file.into_iter().any(|path| fs::read_to_string(path).unwrap().contains(&format!("fn {test}()")))
     };
-    report(guards.into_iter().filter(|guard| !exists(guard)).map(|(file, test)| format!("no test {file}::{test}")));
+    assert_no_violations(
+        guards.into_iter().filter(|guard| !exists(guard)).map(|(file, test)| format!("no test {file}::{test}")),
+    );
 }
 
 /// The tests that a page names as `` `file::a_sentence_of_words` ``.
-fn guards(page: &str) -> Vec<(String, String)> {
+fn cited_tests(page: &str) -> Vec<(String, String)> {
     let comments = page.lines().filter_map(|line| line.strip_prefix("//! ")).collect::<Vec<_>>().join(" ");
     let quoted = comments.split('`').skip(1).step_by(2);
     let named = quoted.filter_map(|text| text.rsplit_once("::"));
@@ -334,47 +338,51 @@ fn guards(page: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_guard_is_a_sentence_in_a_file() {
+fn test_citations_are_extracted_from_module_docs() {
     let page =
         "//! Rule ([`Service::on_body`]). `engine/http::a_rule_that_is_kept`,\n//! `next::to_it_on_one_line`. `a::b`";
     let guard = |file: &str, test: &str| (file.to_owned(), test.to_owned());
-    assert_eq!(guards(page), [guard("engine/http", "a_rule_that_is_kept"), guard("next", "to_it_on_one_line")]);
+    assert_eq!(cited_tests(page), [guard("engine/http", "a_rule_that_is_kept"), guard("next", "to_it_on_one_line")]);
 }
 
 /// What a room may see of the others; nothing if it is no room.
-fn sees(room: &str) -> Option<&'static [&'static str]> {
+fn allowed_imports(room: &str) -> Option<&'static [&'static str]> {
     if PROTOCOLS.contains(&room) {
         return Some(PROTOCOL_SEES);
     }
     ARROWS.iter().find(|(of, _)| *of == room).map(|(_, allowed)| *allowed)
 }
 
-fn crossed_arrows(source: &Source) -> Vec<String> {
-    let Some(allowed) = sees(source.room()) else {
-        return vec![format!("{}: room `{}` has no row among the arrows", source.path, source.room())];
+fn forbidden_imports(source: &Source) -> Vec<String> {
+    let Some(allowed) = allowed_imports(source.top_level_module()) else {
+        return vec![format!("{}: room `{}` has no row among the arrows", source.path, source.top_level_module())];
     };
     let foreign = |path: &&String| {
         let room = path.split("::").next().unwrap();
         let permitted = |prefix: &&str| *path == prefix || path.starts_with(&format!("{prefix}::"));
-        let besides = BESIDES.iter().any(|(protocol, prefix)| *protocol == source.room() && permitted(prefix));
-        sees(room).is_some() && room != source.room() && !besides && !allowed.iter().any(permitted)
+        let besides =
+            BESIDES.iter().any(|(protocol, prefix)| *protocol == source.top_level_module() && permitted(prefix));
+        allowed_imports(room).is_some()
+            && room != source.top_level_module()
+            && !besides
+            && !allowed.iter().any(permitted)
     };
     let paths = source.crate_paths();
     paths.iter().filter(foreign).map(|path| format!("{}: may not see `{path}`", source.path)).collect()
 }
 
-fn strays(source: &Source) -> Vec<String> {
-    let code = source.production();
+fn restricted_api_violations(source: &Source) -> Vec<String> {
+    let code = source.production_code();
     let away = HOMES.iter().filter(|(_, homes)| !homes.iter().any(|home| source.path.starts_with(home)));
-    let words = away.flat_map(|(words, _)| words.iter()).filter(|word| names(&code, word));
+    let words = away.flat_map(|(words, _)| words.iter()).filter(|word| mentions_path(&code, word));
     words.map(|word| format!("{}: `{word}` is not at home here", source.path)).collect()
 }
 
-fn foreign_crates(source: &Source) -> Vec<String> {
-    if !STD_ONLY.contains(&source.room()) {
+fn external_crate_violations(source: &Source) -> Vec<String> {
+    if !STD_ONLY.contains(&source.top_level_module()) {
         return Vec::new();
     }
-    let code = source.production();
+    let code = source.production_code();
     let used = code.lines().filter_map(|line| {
         let line = line.trim_start().trim_start_matches("pub ");
         line.strip_prefix("use ")?.split([':', ';', ' ']).next()
@@ -384,7 +392,7 @@ fn foreign_crates(source: &Source) -> Vec<String> {
 }
 
 /// Whether the code names the path, as a whole word at its beginning.
-fn names(code: &str, word: &str) -> bool {
+fn mentions_path(code: &str, word: &str) -> bool {
     code.match_indices(word).any(|(at, _)| {
         let before = code[..at].chars().next_back();
         word.starts_with('.') || !before.is_some_and(|c| c.is_alphanumeric() || c == '_')
@@ -392,7 +400,7 @@ fn names(code: &str, word: &str) -> bool {
 }
 
 #[test]
-fn an_arrow_that_points_up_is_seen_however_it_is_written() {
+fn upward_import_is_detected_in_any_syntax() {
     for (path, line) in [
         ("relay/filter.rs", "use crate::gateway::routes;"),
         ("relay/filter.rs", "use crate::engine::core::Core;"),
@@ -409,10 +417,10 @@ fn an_arrow_that_points_up_is_seen_however_it_is_written() {
         ("protocol/owners.rs", "use crate::sessions::error;"),
         ("protocol/owners.rs", "use crate::gateway::Gateway;"),
         ("protocol/owners.rs", "fn f() { crate::server::run() }"),
-        ("protocol/inflow.rs", "use crate::engine::mailbox::Mailbox;"),
-        ("protocol/inflow.rs", "use crate::engine::{service::Mail, core};"),
+        ("protocol/inbound_queue.rs", "use crate::engine::mailbox::Mailbox;"),
+        ("protocol/inbound_queue.rs", "use crate::engine::{service::Mail, core};"),
         ("protocol/mod.rs", "use super::engine::core::Core;"),
-        ("protocol/by_conn.rs", "use crate::ops::{auth::Access, metrics::CoreMetrics};"),
+        ("protocol/conn_map.rs", "use crate::ops::{auth::Access, metrics::CoreMetrics};"),
         // Into it from below.
         ("engine/core/", "use crate::protocol::by_conn::ByConn;"),
         ("wire/url.rs", "use crate::protocol::owners;"),
@@ -425,12 +433,12 @@ fn an_arrow_that_points_up_is_seen_however_it_is_written() {
         ("devices/rpc.rs", "use crate::{protocol::by_conn::ByConn, sessions::lifecycle};"),
     ] {
         let source = Source { path: path.to_owned(), text: line.to_owned() };
-        assert_eq!(crossed_arrows(&source).len(), 1, "{path}: {line}");
+        assert_eq!(forbidden_imports(&source).len(), 1, "{path}: {line}");
     }
 }
 
 #[test]
-fn an_arrow_that_points_down_is_let_pass() {
+fn downward_import_is_allowed() {
     for (path, line) in [
         ("relay/filter.rs", "use crate::engine::service::{ConnId, Outbox};"),
         ("relay/filter.rs", "use crate::ops::{auth, metrics::{Counter, Gauge}};\nuse super::event::Event;"),
@@ -444,12 +452,12 @@ fn an_arrow_that_points_down_is_let_pass() {
         ("main.rs", "use aep_relay::{ops::config::Config, server};"),
     ] {
         let source = Source { path: path.to_owned(), text: line.to_owned() };
-        assert_eq!(crossed_arrows(&source), Vec::<String>::new(), "{path}: {line}");
+        assert_eq!(forbidden_imports(&source), Vec::<String>::new(), "{path}: {line}");
     }
 }
 
 #[test]
-fn a_stray_clock_socket_or_thread_is_seen() {
+fn clock_socket_or_thread_use_outside_allowed_modules_is_detected() {
     for (path, text) in [
         ("relay/replay.rs", "let now = std::time::Instant::now();"),
         ("engine/connection/http.rs", "let now = Instant::now();"),
@@ -458,10 +466,10 @@ fn a_stray_clock_socket_or_thread_is_seen() {
         ("engine/core/mod.rs", "std::thread::sleep(time);"),
     ] {
         let source = Source { path: path.to_owned(), text: text.to_owned() };
-        assert!(!strays(&source).is_empty(), "{path}: {text}");
+        assert!(!restricted_api_violations(&source).is_empty(), "{path}: {text}");
         let tested = Source { path: path.to_owned(), text: format!("#[cfg(test)]\nmod tests {{ {text} }}") };
-        assert!(strays(&tested).is_empty(), "{path}: {text}");
+        assert!(restricted_api_violations(&tested).is_empty(), "{path}: {text}");
     }
     let foreign = Source { path: "base/ring.rs".to_owned(), text: "use memchr::memchr;".to_owned() };
-    assert_eq!(foreign_crates(&foreign), ["base/ring.rs: uses `memchr`"]);
+    assert_eq!(external_crate_violations(&foreign), ["base/ring.rs: uses `memchr`"]);
 }

@@ -9,23 +9,23 @@ use crate::support::*;
 const TOKEN: &str = "operator";
 
 /// A relay with an admin listener, and where that is.
-struct Watched {
+struct AdminRelay {
     relay: Relay,
     admin: SocketAddr,
 }
 
-impl Watched {
+impl AdminRelay {
     #[track_caller]
     fn start(configure: impl FnOnce(&mut Options)) -> Self {
         let relay = Relay::start(|options| {
             options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", TOKEN).env("AEP_ADMIN_HOSTS", "relay.test");
             configure(options);
         });
-        Self::of(relay)
+        Self::from_relay(relay)
     }
 
     #[track_caller]
-    fn of(relay: Relay) -> Self {
+    fn from_relay(relay: Relay) -> Self {
         wait_until("the second line says where it is", || relay.stdout().ends_with('\n'));
         let line = relay.stdout();
         let admin = line.trim_end().strip_prefix("admin on http://").and_then(|address| address.parse().ok());
@@ -33,15 +33,15 @@ impl Watched {
     }
 
     #[track_caller]
-    fn ask(&self, method: &str, target: &str, fields: &[(&str, &str)], body: &str) -> Response {
-        let mut http = Http::to(self.admin);
+    fn request(&self, method: &str, target: &str, fields: &[(&str, &str)], body: &str) -> Response {
+        let mut http = Http::connect_to(self.admin);
         http.send(request(method, target, fields, body.as_bytes()));
-        http.response()
+        http.read_response()
     }
 
     #[track_caller]
     fn get(&self, target: &str) -> Value {
-        let answer = self.ask("GET", target, &[("Authorization", "Bearer operator")], "");
+        let answer = self.request("GET", target, &[("Authorization", "Bearer operator")], "");
         assert_eq!(answer.status, 200, "{target}: {}", answer.text());
         answer.json()
     }
@@ -49,29 +49,29 @@ impl Watched {
     #[track_caller]
     fn post(&self, target: &str, body: &str) -> Response {
         let fields = [("Authorization", "Bearer operator"), ("Content-Type", "application/json")];
-        self.ask("POST", target, &fields, body)
+        self.request("POST", target, &fields, body)
     }
 
     #[track_caller]
     fn stream(&self, target: &str) -> Sse {
-        let mut http = Http::to(self.admin);
+        let mut http = Http::connect_to(self.admin);
         http.send(request("GET", target, &[("Authorization", "Bearer operator")], b""));
         Sse::accept(http).0
     }
 }
 
 #[test]
-fn without_the_setting_there_is_none() {
-    let mut relay = Relay::plain();
-    relay.term();
+fn admin_listener_is_disabled_by_default() {
+    let mut relay = Relay::start_default();
+    relay.terminate();
     assert_eq!(relay.stdout(), "");
 }
 
 // ── who may ask ──
 
 #[test]
-fn every_rule_of_a_request_has_its_refusal() {
-    let watched = Watched::start(|_| {});
+fn each_invalid_admin_request_gets_its_error_status() {
+    let watched = AdminRelay::start(|_| {});
 
     let (token, json) = (("Authorization", "Bearer operator"), ("Content-Type", "application/json"));
     let own = "http://relay.test";
@@ -92,25 +92,29 @@ fn every_rule_of_a_request_has_its_refusal() {
         ("GET", "/livez", vec![], 200),
         ("GET", "/", vec![], 200),
     ] {
-        let answer = watched.ask(method, target, &fields, "");
+        let answer = watched.request(method, target, &fields, "");
         assert_eq!(answer.status, status, "{method} {target} {fields:?}: {}", answer.text());
         assert!(!answer.fields.iter().any(|(name, _)| name.starts_with("access-control")), "{answer:?}");
         assert!(!answer.text().contains("AEP_ORIGINS:"), "that setting does not apply here: {}", answer.text());
     }
-    let mut http = Http::to(watched.admin);
+    let mut http = Http::connect_to(watched.admin);
     http.send("GET /livez HTTP/1.1\r\nHost: rebound.test\r\n\r\n");
-    assert_eq!(http.response().status, 421);
+    assert_eq!(http.read_response().status, 421);
 }
 
 #[test]
-fn without_a_token_it_tells_and_changes_nothing() {
+fn admin_listener_without_a_token_is_read_only() {
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test");
     });
-    let watched = Watched::of(relay);
-    assert_eq!(watched.ask("GET", "/state", &[], "").status, 200);
+    let watched = AdminRelay::from_relay(relay);
+    assert_eq!(watched.request("GET", "/state", &[], "").status, 200);
     for action in ["/drain", "/ready", "/disconnect", "/connections/0-0-0/disconnect"] {
-        assert_eq!(watched.ask("POST", action, &[("Content-Type", "application/json")], "{}").status, 403, "{action}");
+        assert_eq!(
+            watched.request("POST", action, &[("Content-Type", "application/json")], "{}").status,
+            403,
+            "{action}"
+        );
     }
     assert_eq!(watched.relay.get("/events").status, 200);
 }
@@ -118,12 +122,12 @@ fn without_a_token_it_tells_and_changes_nothing() {
 // ── what it tells ──
 
 #[test]
-fn connections_are_listed_found_and_ended() {
-    let watched = Watched::start(|_| {});
+fn connections_can_be_listed_searched_and_disconnected() {
+    let watched = AdminRelay::start(|_| {});
     let mut stream = Sse::open(&watched.relay, "/stream");
-    let mut emitter = Ws::hello(&watched.relay, "emitter", "coder");
-    emitter.text(event("s1", 0).build());
-    emitter.sync();
+    let mut emitter = Ws::connect_as(&watched.relay, "emitter", "coder");
+    emitter.send_text(event("s1", 0).build());
+    emitter.sync_with_ping();
     let all = watched.get("/connections");
     let kinds: Vec<&str> = all["connections"].as_array().unwrap().iter().map(|c| c["kind"].as_str().unwrap()).collect();
     assert!(kinds.contains(&"sse") && kinds.contains(&"websocket"), "{all}");
@@ -152,24 +156,24 @@ fn connections_are_listed_found_and_ended() {
 
     let answer = watched.post(&format!("/connections/{id}/disconnect"), "");
     assert_eq!((answer.status, answer.text().as_str()), (202, r#"{"disconnected":1}"#));
-    assert_eq!(emitter.json()["type"], "closing");
+    assert_eq!(emitter.read_json()["type"], "closing");
     emitter.expect_close(1001);
     wait_until("it is gone", || watched.post(&format!("/connections/{id}/disconnect"), "").status == 404);
     assert_eq!(watched.post("/disconnect", "{}").status, 400, "nobody is meant");
     assert_eq!(watched.post("/disconnect", r#"{"kind":"sse"}"#).json()["disconnected"], 1);
-    assert!(stream.event().contains("\"s1\""));
-    assert_eq!(stream.comment(), "shutting-down");
+    assert!(stream.next_event().contains("\"s1\""));
+    assert_eq!(stream.next_comment(), "shutting-down");
     assert_eq!(stream.next(), None);
     wait_until("it is counted", || watched.relay.metric("admin_actions", "disconnect\",outcome=\"done\"") >= 2);
 }
 
 #[test]
-fn sessions_come_newest_first() {
-    let watched = Watched::start(|_| {});
+fn sessions_are_listed_newest_first() {
+    let watched = AdminRelay::start(|_| {});
     for session in ["old", "middle", "new", "old"] {
         watched
             .relay
-            .publish(&[event(session, 1).id(&format!("{session}{}", watched.relay.count("uptime_s"))).build()]);
+            .publish(&[event(session, 1).id(&format!("{session}{}", watched.relay.health_count("uptime_s"))).build()]);
     }
     let sessions = watched.get("/sessions")["sessions"].clone();
     let names: Vec<&str> =
@@ -179,14 +183,18 @@ fn sessions_come_newest_first() {
 }
 
 #[test]
-fn a_session_is_told_of_in_full_by_its_name() {
-    let watched = Watched::start(|options| {
+fn session_details_are_returned_by_name() {
+    let watched = AdminRelay::start(|options| {
         options.env("AEP_BUFFER", 2);
     });
-    let mut emitter =
-        Ws::hello_with(&watched.relay, "emitter", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    (1..=5).for_each(|seq| emitter.text(event("a/b+c é", seq).build()));
-    emitter.sync();
+    let mut emitter = Ws::connect_with_capabilities(
+        &watched.relay,
+        "emitter",
+        "coder",
+        r#"{"control":{"accepts":["control.cancel"]}}"#,
+    );
+    (1..=5).for_each(|seq| emitter.send_text(event("a/b+c é", seq).build()));
+    emitter.sync_with_ping();
     let session = watched.get("/sessions/a%2Fb+c%20%C3%A9");
     let [events, evicted] = ["events", "evicted"].map(|name| session[name].as_u64().unwrap());
     assert_eq!((events, evicted, &session["lowest"], &session["highest"]), (2, 3, &"0:4".into(), &"0:5".into()));
@@ -194,17 +202,17 @@ fn a_session_is_told_of_in_full_by_its_name() {
     assert_eq!(claimant["control"]["accepts"][0], "control.cancel", "{session}");
     assert_eq!(watched.get(&format!("/connections/{}", claimant["id"].as_str().unwrap()))["agent"], "coder");
     for (name, status) in [("other", 404), ("%zz", 400)] {
-        let answer = watched.ask("GET", &format!("/sessions/{name}"), &[("Authorization", "Bearer operator")], "");
+        let answer = watched.request("GET", &format!("/sessions/{name}"), &[("Authorization", "Bearer operator")], "");
         assert_eq!(answer.status, status, "{}", answer.text());
     }
 }
 
 #[test]
 fn search_ignores_field_names_and_counters() {
-    let watched = Watched::start(|_| {});
-    let mut clients = ["manager", "coder"].map(|agent| Ws::hello(&watched.relay, "emitter", agent));
-    clients[1].text(event("build", 0).build());
-    clients.iter_mut().for_each(Ws::sync);
+    let watched = AdminRelay::start(|_| {});
+    let mut clients = ["manager", "coder"].map(|agent| Ws::connect_as(&watched.relay, "emitter", agent));
+    clients[1].send_text(event("build", 0).build());
+    clients.iter_mut().for_each(Ws::sync_with_ping);
     let agents = |text: &str| {
         let found = watched.get(&format!("/connections?q={text}"));
         found["connections"].as_array().unwrap().iter().map(|conn| conn["agent"].clone()).collect::<Vec<_>>()
@@ -218,9 +226,9 @@ fn search_ignores_field_names_and_counters() {
 }
 
 #[test]
-fn a_consumer_is_told_of_with_each_of_its_subscriptions() {
-    let watched = Watched::start(|_| {});
-    let mut consumer = Ws::hello(&watched.relay, "consumer", "board");
+fn consumer_details_list_each_subscription() {
+    let watched = AdminRelay::start(|_| {});
+    let mut consumer = Ws::connect_as(&watched.relay, "consumer", "board");
     consumer.subscribe("tools", r#""filter":{"type":"tool.*"}"#);
     consumer.subscribe("all", r#""capture":"none""#);
     let id = watched.get("/connections?q=board")["connections"][0]["id"].as_str().unwrap().to_owned();
@@ -232,12 +240,12 @@ fn a_consumer_is_told_of_with_each_of_its_subscriptions() {
 }
 
 #[test]
-fn connections_are_put_in_order_by_what_they_were_sent() {
-    let watched = Watched::start(|_| {});
+fn connections_can_be_sorted_by_bytes_sent() {
+    let watched = AdminRelay::start(|_| {});
     let mut streams = ["a", "b"]
         .map(|session| Sse::subscribe(&watched.relay, &[("filter", &format!(r#"{{"session":"{session}"}}"#))]));
     watched.relay.publish(&[event("b", 1).data(&format!(r#"{{"x":"{}"}}"#, "x".repeat(4000))).build()]);
-    streams[1].event();
+    streams[1].next_event();
     let sent = |order: &str| {
         let told = watched.get(&format!("/connections?kind=sse&sort={order}"));
         told["connections"].as_array().unwrap().iter().map(|conn| conn["filter"].to_string()).collect::<Vec<_>>()
@@ -248,17 +256,17 @@ fn connections_are_put_in_order_by_what_they_were_sent() {
 }
 
 #[test]
-fn who_watches_is_told_every_second() {
-    let watched = Watched::start(|options| {
+fn live_stream_reports_statistics_every_second() {
+    let watched = AdminRelay::start(|options| {
         options.env("AEP_CORES", 2);
     });
     let mut live = watched.stream("/live");
-    let history = live.message().json();
+    let history = live.next_message().json();
     assert!(history.is_array());
     watched.relay.publish(&[event("s", 0).build()]);
     let mut events = 0;
     wait_until("a second with the event", || {
-        let second = live.message().json();
+        let second = live.next_message().json();
         assert_eq!((&second["phase"], &second["ready"]), (&"serving".into(), &true.into()));
         assert_eq!(second["cores"].as_array().unwrap().len(), 2);
         events = second["events_in"].as_u64().unwrap();
@@ -268,33 +276,34 @@ fn who_watches_is_told_every_second() {
 
 #[test]
 fn tail_continues_after_the_process_was_paused() {
-    let watched = Watched::start(|_| {});
+    let watched = AdminRelay::start(|_| {});
     let mut tail = watched.stream("/tail");
-    assert_eq!(tail.comment(), "open");
-    program::stop(watched.relay.pid());
+    assert_eq!(tail.next_comment(), "open");
+    program::pause_process(watched.relay.pid());
     watched.relay.signal("CONT");
     watched.relay.publish(&[event("later", 0).build()]);
-    assert_eq!(tail.message().json()["session"], "later");
+    assert_eq!(tail.next_message().json()["session"], "later");
 }
 
 #[test]
-fn events_are_shown_no_higher_than_the_setting_allows() {
-    let watched = Watched::start(|options| {
+fn events_are_shown_at_most_at_the_configured_capture_level() {
+    let watched = AdminRelay::start(|options| {
         options.token("client");
     });
-    let mut tail = watched.stream(&query("/tail", &[("filter", r#"{"session":"seen"}"#), ("capture", "full")]));
-    assert_eq!(tail.comment(), "open", "the relay has taken the subscription");
+    let mut tail =
+        watched.stream(&path_with_query("/tail", &[("filter", r#"{"session":"seen"}"#), ("capture", "full")]));
+    assert_eq!(tail.next_comment(), "open", "the relay has taken the subscription");
     let result = r#"{"tool":{"name":"Bash"},"result":"hunter2"}"#;
     let secret = |session| event(session, 0).kind("tool.finished").capture("full").data(result).build();
     watched.relay.publish(&[secret("other"), secret("seen")]);
-    let shown = tail.message().json();
+    let shown = tail.next_message().json();
     assert_eq!(shown["session"], "seen");
     assert!(!shown.to_string().contains("hunter2"), "{shown}");
 }
 
 #[test]
-fn the_state_tells_what_is_held_and_bounded() {
-    let watched = Watched::start(|options| {
+fn state_reports_usage_limits_and_reloads() {
+    let watched = AdminRelay::start(|options| {
         options.env("AEP_MAX_SESSIONS", 7);
     });
     watched.relay.publish(&[event("s", 0).build()]);
@@ -315,37 +324,37 @@ fn the_state_tells_what_is_held_and_bounded() {
 // ── what may be done ──
 
 #[test]
-fn readiness_is_taken_back_and_given() {
-    let watched = Watched::start(|_| {});
-    let ready = || watched.ask("GET", "/readyz", &[], "").status;
+fn readiness_can_be_turned_off_and_on() {
+    let watched = AdminRelay::start(|_| {});
+    let ready = || watched.request("GET", "/readyz", &[], "").status;
     assert_eq!(ready(), 200);
     assert_eq!(watched.post("/ready", r#"{"ready":false}"#).status, 200);
-    assert_eq!((ready(), watched.ask("GET", "/livez", &[], "").status), (503, 200));
+    assert_eq!((ready(), watched.request("GET", "/livez", &[], "").status), (503, 200));
     assert_eq!(watched.post("/ready", r#"{"ready":1}"#).status, 400);
     assert_eq!(watched.post("/ready", r#"{"ready":true}"#).status, 200);
     assert_eq!(ready(), 200);
 }
 
 #[test]
-fn a_drain_that_is_asked_for_is_that_of_a_signal() {
-    let mut watched = Watched::start(|_| {});
+fn drain_request_shuts_down_like_a_signal() {
+    let mut watched = AdminRelay::start(|_| {});
     let mut stream = Sse::open(&watched.relay, "/stream");
     assert_eq!(watched.post("/drain", "{}").status, 202);
-    assert_eq!(stream.comment(), "shutting-down");
+    assert_eq!(stream.next_comment(), "shutting-down");
     drop(stream);
     assert!(watched.relay.exit_status().success());
 }
 
 #[test]
-fn clients_are_sent_away_over_the_time_that_is_asked_for() {
-    let mut watched = Watched::start(|options| {
+fn disconnects_are_spread_over_the_requested_time() {
+    let mut watched = AdminRelay::start(|options| {
         options.env("AEP_RETRY_SPREAD", 0.001);
     });
-    let mut streams: Vec<Ws> = (0..10).map(|_| Ws::consumer(&watched.relay, "{}")).collect();
+    let mut streams: Vec<Ws> = (0..10).map(|_| Ws::connect_consumer(&watched.relay, "{}")).collect();
     assert_eq!(watched.post("/drain", r#"{"spread_s":86401}"#).status, 400);
     assert_eq!(watched.post("/drain", r#"{"spread_s":1}"#).status, 202);
     for stream in &mut streams {
-        let closing = stream.json();
+        let closing = stream.read_json();
         // Who is told when to come back was sent away by itself.
         assert_eq!((&closing["type"], &closing["retry_ms"]), (&"closing".into(), &500.into()), "{closing}");
         stream.expect_close(1001);
@@ -355,19 +364,19 @@ fn clients_are_sent_away_over_the_time_that_is_asked_for() {
 }
 
 #[test]
-fn a_drain_that_takes_its_time_is_hastened_by_a_signal() {
-    let mut watched = Watched::start(|_| {});
+fn signal_speeds_up_a_gradual_drain() {
+    let mut watched = AdminRelay::start(|_| {});
     let mut stream = Sse::open(&watched.relay, "/stream");
     assert_eq!(watched.post("/drain", r#"{"spread_s":86400}"#).status, 202);
     watched.relay.signal("TERM");
-    assert_eq!(stream.comment(), "shutting-down");
+    assert_eq!(stream.next_comment(), "shutting-down");
     drop(stream);
     assert!(watched.relay.exit_status().success());
 }
 
 #[test]
-fn what_operators_do_is_logged_whatever_they_want_to_hear() {
-    let watched = Watched::start(|_| {});
+fn operator_actions_are_logged_at_any_log_level() {
+    let watched = AdminRelay::start(|_| {});
     assert_eq!(watched.post("/log", r#"{"filter":"off"}"#).status, 200);
     watched.post("/ready", r#"{"ready":false}"#);
     wait_until("the action is told", || watched.relay.stderr().contains("action=\"ready\""));
@@ -375,9 +384,9 @@ fn what_operators_do_is_logged_whatever_they_want_to_hear() {
 
 #[test]
 fn a_temporary_log_filter_survives_a_reload_of_other_settings() {
-    let file = crate::support::scratch("log-filter.toml").display().to_string();
+    let file = crate::support::scratch_path("log-filter.toml").display().to_string();
     std::fs::write(&file, "max-batch = 1").unwrap();
-    let watched = Watched::start(|options| _ = options.env("AEP_CONFIG", &file));
+    let watched = AdminRelay::start(|options| _ = options.env("AEP_CONFIG", &file));
     assert_eq!(watched.post("/log", r#"{"filter":"debug"}"#).status, 200);
     std::fs::write(&file, "max-batch = 2").unwrap();
     assert_eq!(watched.post("/reload", "").json()["changed"][0], "max-batch");
@@ -389,37 +398,37 @@ fn a_temporary_log_filter_survives_a_reload_of_other_settings() {
 // ── while the relay cannot ──
 
 #[test]
-fn a_full_relay_is_watched_and_freed() {
-    let watched = Watched::start(|options| {
+fn admin_can_list_and_disconnect_clients_at_the_connection_limit() {
+    let watched = AdminRelay::start(|options| {
         options.env("AEP_MAX_CONNECTIONS", 1);
     });
     let _full = Sse::open(&watched.relay, "/stream");
     let mut refused = Http::connect(&watched.relay);
     refused.send_if_open("GET /events HTTP/1.1\r\nHost: r\r\n\r\n");
-    assert_eq!(refused.response().status, 503);
+    assert_eq!(refused.read_response().status, 503);
     assert_eq!(watched.get("/connections?kind=sse")["connections"].as_array().unwrap().len(), 1);
     assert_eq!(watched.post("/disconnect", r#"{"kind":"sse"}"#).json()["disconnected"], 1);
 }
 
 #[test]
-fn a_full_admin_listener_still_says_how_the_process_is() {
-    let watched = Watched::start(|options| {
+fn full_admin_listener_still_reports_health() {
+    let watched = AdminRelay::start(|options| {
         options.env("AEP_ADMIN_CONNECTIONS", 1);
     });
     let _full = watched.stream("/live");
-    let status = |target| watched.ask("GET", target, &[("Authorization", "Bearer operator")], "").status;
+    let status = |target| watched.request("GET", target, &[("Authorization", "Bearer operator")], "").status;
     assert_eq!(["/sessions", "/state", "/livez"].map(status), [503, 200, 200]);
 }
 
 #[test]
-fn out_of_descriptors_it_still_says_how_the_process_is() {
-    let watched = Watched::start(|options| {
-        options.descriptors(100).env("AEP_MAX_CONNECTIONS", 1000);
+fn admin_listener_reports_health_when_out_of_descriptors() {
+    let watched = AdminRelay::start(|options| {
+        options.descriptor_limit(100).env("AEP_MAX_CONNECTIONS", 1000);
     });
     let idle: Vec<Http> = (0..120).map(|_| Http::connect(&watched.relay)).collect();
     wait_until("a limit is reached", || watched.relay.stderr().contains("out of file descriptors"));
     for target in ["/livez", "/readyz"] {
-        assert_eq!(watched.ask("GET", target, &[], "").status, 200, "{target}");
+        assert_eq!(watched.request("GET", target, &[], "").status, 200, "{target}");
     }
     assert_eq!(watched.get("/state")["phase"], "serving");
     drop(idle);

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::support::routing::{expect_routed, roster};
+use crate::support::routing::{expect_routed, fetch_roster};
 use crate::support::*;
 
 const SESSIONS: usize = 12;
@@ -19,20 +19,20 @@ fn sessions() -> impl Iterator<Item = String> {
     (0..SESSIONS).map(|index| format!("session-{index}"))
 }
 
-fn filter(session: &str) -> String {
+fn session_filter(session: &str) -> String {
     format!(r#"{{"session":"{session}"}}"#)
 }
 
 /// Returns the core of every open connection.
-fn cores(relay: &Relay) -> Vec<String> {
-    let mut admin = Http::to(relay.admin_address());
+fn connection_cores(relay: &Relay) -> Vec<String> {
+    let mut admin = Http::connect_to(relay.admin_address());
     admin.send("GET /connections HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    let list = admin.response().json();
+    let list = admin.read_response().json();
     let ids = list["connections"].as_array().unwrap().iter().map(|connection| connection["id"].as_str().unwrap());
     ids.map(|id| id.split('-').next().unwrap().to_owned()).collect()
 }
 
-fn moves(relay: &Relay) -> u64 {
+fn moved_connection_count(relay: &Relay) -> u64 {
     relay.metric("connections_moved", "")
 }
 
@@ -45,50 +45,50 @@ fn hello(role: &str) -> String {
 }
 
 /// Returns WebSocket messages as the bytes of one write.
-fn frames(messages: &[impl AsRef<str>]) -> Vec<u8> {
+fn encode_frames(messages: &[impl AsRef<str>]) -> Vec<u8> {
     messages.iter().flat_map(|text| frame_bytes(true, opcode::TEXT, text.as_ref().as_bytes())).collect()
 }
 
 /// Connects four kinds of client to each session in turn, and expects them to end up on one core.
-fn expect_clients_to_gather(relay: &Relay) {
+fn expect_clients_on_one_core(relay: &Relay) {
     for session in sessions() {
-        wait_until("the previous connections are closed", || cores(relay).is_empty());
-        let mut sse = Sse::subscribe(relay, &[("filter", &filter(&session))]);
-        let mut consumer = Ws::consumer(relay, &filter(&session));
-        let (mut emitter, mut publisher) = (Ws::hello(relay, "emitter", &session), Http::connect(relay));
-        let events = numbered(&session, 1..=6);
+        wait_until("the previous connections are closed", || connection_cores(relay).is_empty());
+        let mut sse = Sse::subscribe(relay, &[("filter", &session_filter(&session))]);
+        let mut consumer = Ws::connect_consumer(relay, &session_filter(&session));
+        let (mut emitter, mut publisher) = (Ws::connect_as(relay, "emitter", &session), Http::connect(relay));
+        let events = numbered_events(&session, 1..=6);
         for pair in events.chunks(2) {
-            emitter.text(&pair[0]);
-            emitter.sync();
+            emitter.send_text(&pair[0]);
+            emitter.sync_with_ping();
             publisher.send(post_request(&pair[1]));
-            assert_eq!(publisher.response().status, 202);
+            assert_eq!(publisher.read_response().status, 202);
         }
         sse.expect(&events);
         consumer.expect(&events);
-        let gathered = cores(relay);
+        let gathered = connection_cores(relay);
         assert_eq!(gathered, vec![gathered[0].clone(); 4], "{session}");
 
         for seq in 1..=2 {
             let other = format!("{session}-other");
-            emitter.text(event(&other, seq * 2 - 1).build());
-            emitter.sync();
+            emitter.send_text(event(&other, seq * 2 - 1).build());
+            emitter.sync_with_ping();
             publisher.send(post_request(&event(&other, seq * 2).build()));
-            assert_eq!(publisher.response().status, 202);
+            assert_eq!(publisher.read_response().status, 202);
         }
-        assert_eq!(cores(relay), gathered, "a connection moved again");
+        assert_eq!(connection_cores(relay), gathered, "a connection moved again");
     }
-    assert!(moves(relay) > 0);
+    assert!(moved_connection_count(relay) > 0);
 }
 
 #[test]
-fn every_kind_of_client_moves_once_and_loses_nothing() {
-    expect_clients_to_gather(&start(|_| {}));
+fn every_kind_of_client_changes_core_once_and_loses_nothing() {
+    expect_clients_on_one_core(&start(|_| {}));
 }
 
 #[test]
 #[ignore = "needs openssl"]
-fn clients_move_with_tls() {
-    expect_clients_to_gather(&start(|options| _ = options.tls(Certificate::shared())));
+fn tls_clients_move_to_their_sessions_core() {
+    expect_clients_on_one_core(&start(|options| _ = options.tls(Certificate::shared())));
 }
 
 #[test]
@@ -98,36 +98,36 @@ fn input_that_follows_a_move_at_once_is_handled_in_order() {
     for (session, padding) in sessions().zip([0, 300, 700, 900, 3000, 20_000].into_iter().cycle()) {
         let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(padding));
         let events: Vec<_> = (1..=41).map(|seq| event(&session, seq).data(&data).build()).collect();
-        let mut sse = Sse::subscribe(&relay, &[("filter", &filter(&session))]);
+        let mut sse = Sse::subscribe(&relay, &[("filter", &session_filter(&session))]);
 
-        let mut emitter = Ws::hello(&relay, "emitter", &session).into_http();
-        emitter.send(frames(&events[..20]));
+        let mut emitter = Ws::connect_as(&relay, "emitter", &session).into_http();
+        emitter.send(encode_frames(&events[..20]));
         sse.expect(&events[..20]);
 
         let mut publisher = Http::connect(&relay);
         publisher.send(post_request(&events[20]));
-        assert_eq!(publisher.response().status, 202);
+        assert_eq!(publisher.read_response().status, 202);
         publisher.send(events[21..].iter().flat_map(|event| post_request(event)).collect::<Vec<u8>>());
-        (21..41).for_each(|_| assert_eq!(publisher.response().status, 202));
+        (21..41).for_each(|_| assert_eq!(publisher.read_response().status, 202));
         sse.expect(&events[20..]);
     }
-    assert!(moves(&relay) > 0);
+    assert!(moved_connection_count(&relay) > 0);
 }
 
 #[test]
 fn a_consumer_moves_even_if_its_subscription_arrives_with_its_hello() {
     let relay = start(|_| {});
     for session in sessions() {
-        let subscribe = format!(r#"{{"type":"subscribe","id":"s","filter":{}}}"#, filter(&session));
+        let subscribe = format!(r#"{{"type":"subscribe","id":"s","filter":{}}}"#, session_filter(&session));
         let mut consumer = Ws::connect(&relay);
-        consumer.send(frames(&[&hello("consumer"), &subscribe]));
-        assert_eq!(consumer.json()["type"], "hello");
-        assert_eq!(consumer.json()["type"], "subscribed");
-        let events = numbered(&session, 1..=2);
+        consumer.send(encode_frames(&[&hello("consumer"), &subscribe]));
+        assert_eq!(consumer.read_json()["type"], "hello");
+        assert_eq!(consumer.read_json()["type"], "subscribed");
+        let events = numbered_events(&session, 1..=2);
         relay.publish(&events);
         consumer.expect(&events);
     }
-    assert!(moves(&relay) > 0);
+    assert!(moved_connection_count(&relay) > 0);
 }
 
 #[cfg(target_os = "linux")]
@@ -138,23 +138,24 @@ fn an_event_is_published_although_its_connection_is_reset_before_it_can_move() {
     // The relay finds the input and the reset at the same time, so it cannot write its reply to the hello.
     relay.signal("STOP");
     for (mut emitter, event) in emitters {
-        emitter.send(frames(&[&hello("emitter"), &event]));
+        emitter.send(encode_frames(&[&hello("emitter"), &event]));
         socket2::SockRef::from(&**emitter.stream()).set_linger(Some(std::time::Duration::ZERO)).unwrap();
     }
     relay.signal("CONT");
-    wait_until("every event is published", || relay.count("sessions") == SESSIONS as u64);
+    wait_until("every event is published", || relay.health_count("sessions") == SESSIONS as u64);
 }
 
 #[test]
 fn the_consumers_of_a_popular_session_spread_over_all_cores() {
     let relay = start(|_| {});
-    let mut streams: Vec<_> = (0..60).map(|_| Sse::subscribe(&relay, &[("filter", &filter("popular"))])).collect();
-    let placed = cores(&relay);
+    let mut streams: Vec<_> =
+        (0..60).map(|_| Sse::subscribe(&relay, &[("filter", &session_filter("popular"))])).collect();
+    let placed = connection_cores(&relay);
     for core in ["0", "1", "2", "3"] {
         assert!(placed.iter().filter(|other| *other == core).count() >= 5, "{placed:?}");
     }
-    assert_eq!(moves(&relay), 4);
-    let events = numbered("popular", 1..=3);
+    assert_eq!(moved_connection_count(&relay), 4);
+    let events = numbered_events("popular", 1..=3);
     relay.publish(&events);
     streams.iter_mut().for_each(|stream| stream.expect(&events));
 }
@@ -162,39 +163,41 @@ fn the_consumers_of_a_popular_session_spread_over_all_cores() {
 #[test]
 fn a_reconnected_agent_moves_to_its_session_and_gets_its_commands() {
     let relay = start(|options| _ = options.token("sesame"));
-    let mut sender = Ws::hello(&relay, "consumer", "page");
-    let sender_core = cores(&relay);
+    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    let sender_core = connection_cores(&relay);
     for session in sessions() {
-        let mut agent = Ws::hello(&relay, "emitter", &session);
-        agent.text(event(&session, 1).kind("attention.requested").build());
-        agent.sync();
-        let before = BTreeSet::from_iter(cores(&relay));
+        let mut agent = Ws::connect_as(&relay, "emitter", &session);
+        agent.send_text(event(&session, 1).kind("attention.requested").build());
+        agent.sync_with_ping();
+        let before = BTreeSet::from_iter(connection_cores(&relay));
         drop(agent);
-        wait_until("the claim has ended", || roster(&mut sender).is_empty());
+        wait_until("the claim has ended", || fetch_roster(&mut sender).is_empty());
 
-        let mut agent = Ws::hello(&relay, "emitter", &session);
-        wait_until("the claim is restored", || !roster(&mut sender).is_empty());
+        let mut agent = Ws::connect_as(&relay, "emitter", &session);
+        wait_until("the claim is restored", || !fetch_roster(&mut sender).is_empty());
         expect_routed(&mut sender, &session, &mut agent);
-        assert_eq!(BTreeSet::from_iter(cores(&relay)), before, "{session}");
+        assert_eq!(BTreeSet::from_iter(connection_cores(&relay)), before, "{session}");
         drop(agent);
-        wait_until("the agent is gone", || cores(&relay) == sender_core && roster(&mut sender).is_empty());
+        wait_until("the agent is gone", || {
+            connection_cores(&relay) == sender_core && fetch_roster(&mut sender).is_empty()
+        });
     }
 }
 
 #[test]
 fn a_shutdown_closes_connections_that_are_moving() {
     let mut relay = start(|_| {});
-    let mut clients: Vec<_> = (0..100).map(|_| Ws::hello(&relay, "consumer", "page")).collect();
+    let mut clients: Vec<_> = (0..100).map(|_| Ws::connect_as(&relay, "consumer", "page")).collect();
     for (index, client) in clients.iter_mut().enumerate() {
-        client.text(format!(r#"{{"type":"subscribe","id":"s","filter":{}}}"#, filter(&index.to_string())));
+        client.send_text(format!(r#"{{"type":"subscribe","id":"s","filter":{}}}"#, session_filter(&index.to_string())));
         if index == 20 {
-            wait_until("a connection has moved", || moves(&relay) > 0);
+            wait_until("a connection has moved", || moved_connection_count(&relay) > 0);
         } else if index == 60 {
             relay.signal("TERM");
         }
     }
     for mut client in clients {
-        while client.json()["type"] != "closing" {}
+        while client.read_json()["type"] != "closing" {}
         client.expect_close(1001);
     }
     assert!(relay.exit_status().success());
@@ -202,18 +205,18 @@ fn a_shutdown_closes_connections_that_are_moving() {
 
 #[test]
 fn nothing_moves_until_a_reload_turns_session_affinity_on() {
-    let directory = scratch("affinity");
+    let directory = scratch_path("affinity");
     fs::create_dir_all(&directory).unwrap();
     let file = directory.join("relay.toml");
     fs::write(&file, "session-affinity = false").unwrap();
     let relay = start(|options| _ = options.env("AEP_CONFIG", file.display()));
-    let subscribe = |session: String| Sse::subscribe(&relay, &[("filter", &filter(&session))]);
+    let subscribe = |session: String| Sse::subscribe(&relay, &[("filter", &session_filter(&session))]);
     let _before: Vec<_> = sessions().map(subscribe).collect();
-    assert_eq!(moves(&relay), 0);
+    assert_eq!(moved_connection_count(&relay), 0);
 
     fs::write(&file, "session-affinity = true").unwrap();
     relay.reload();
     let _after: Vec<_> = sessions().map(subscribe).collect();
-    assert!(moves(&relay) > 0);
+    assert!(moved_connection_count(&relay) > 0);
     fs::remove_dir_all(directory).unwrap();
 }

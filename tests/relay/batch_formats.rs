@@ -13,20 +13,20 @@ fn events(bytes: usize) -> Vec<Value> {
     (0..3).map(|seq| event("s", seq).data(&data).build().parse().unwrap()).collect()
 }
 
-fn joined(events: &[Value], is_pretty: bool, separator: &str) -> String {
+fn join_events(events: &[Value], is_pretty: bool, separator: &str) -> String {
     let texts = events.iter().map(|event| if is_pretty { format!("{event:#}") } else { event.to_string() });
     texts.collect::<Vec<_>>().join(separator)
 }
 
 #[track_caller]
-fn detail(relay: &Relay, kind: &str, body: &str, status: u16, code: &str) -> String {
+fn expect_error_detail(relay: &Relay, kind: &str, body: &str, status: u16, code: &str) -> String {
     let response = relay.request("POST", "/events", &[("Content-Type", kind)], body.as_bytes());
-    response.expect_refusal(status, code)["detail"].as_str().unwrap().to_owned()
+    response.expect_error(status, code)["detail"].as_str().unwrap().to_owned()
 }
 
 #[test]
 fn each_wrong_format_is_refused_with_its_cause_and_the_remedy() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     // Large events take the parser that works in slices.
     for events in [events(1), events(300_000)] {
         let array = json!(events);
@@ -34,29 +34,29 @@ fn each_wrong_format_is_refused_with_its_cause_and_the_remedy() {
             (&[JSON, NDJSON][..], array.to_string(), "invalid-event", "JSON array"),
             (&[JSON], format!("{array:#}"), "invalid-event", "JSON array"),
             (&[NDJSON], format!("{array:#}"), "invalid-json", "JSON array"),
-            (&[JSON, NDJSON], joined(&events, false, ""), "invalid-json", "--data-binary"),
-            (&[JSON, NDJSON], joined(&events, true, "").replace('\n', ""), "invalid-json", "--data-binary"),
-            (&[JSON, NDJSON], joined(&events, false, ",\n"), "invalid-json", "commas"),
-            (&[JSON], joined(&events, false, "\n"), "invalid-json", "only one event"),
-            (&[JSON], joined(&events, true, "\n"), "invalid-json", "only one event"),
-            (&[NDJSON], joined(&events, true, "\n"), "invalid-json", "pretty-printed"),
-            (&[NDJSON], joined(&events, false, "\n").replace("x\"", "x\"\n"), "invalid-json", "pretty-printed"),
+            (&[JSON, NDJSON], join_events(&events, false, ""), "invalid-json", "--data-binary"),
+            (&[JSON, NDJSON], join_events(&events, true, "").replace('\n', ""), "invalid-json", "--data-binary"),
+            (&[JSON, NDJSON], join_events(&events, false, ",\n"), "invalid-json", "commas"),
+            (&[JSON], join_events(&events, false, "\n"), "invalid-json", "only one event"),
+            (&[JSON], join_events(&events, true, "\n"), "invalid-json", "only one event"),
+            (&[NDJSON], join_events(&events, true, "\n"), "invalid-json", "pretty-printed"),
+            (&[NDJSON], join_events(&events, false, "\n").replace("x\"", "x\"\n"), "invalid-json", "pretty-printed"),
         ] {
             for body in [body.clone(), format!("\n {body}\n").replace('\n', "\r\n")] {
                 for kind in kinds {
-                    let detail = detail(&relay, kind, &body, 400, code);
+                    let detail = expect_error_detail(&relay, kind, &body, 400, code);
                     let has_remedy = detail.contains("one event per line") && detail.contains(NDJSON);
                     assert!(detail.contains(cause) && has_remedy, "{kind}, {cause}: {detail}");
                 }
             }
         }
     }
-    assert_eq!(relay.count("sessions"), 0);
+    assert_eq!(relay.health_count("sessions"), 0);
 }
 
 #[test]
 fn other_errors_get_no_advice_about_batches() {
-    let (relay, sent) = (Relay::plain(), event("s", 0).build());
+    let (relay, sent) = (Relay::start_default(), event("s", 0).build());
     for (body, code) in [
         (sent[..sent.len() - 1].to_owned(), "invalid-json"),
         (format!("{sent}x\n{sent}"), "invalid-json"),
@@ -64,15 +64,21 @@ fn other_errors_get_no_advice_about_batches() {
         (format!("{{'a':1}}\n{sent}"), "invalid-json"),
         (format!("{sent}\n{{}}\n{sent}"), "invalid-event"),
     ] {
-        let detail = detail(&relay, NDJSON, &body, 400, code);
+        let detail = expect_error_detail(&relay, NDJSON, &body, 400, code);
         assert!(!detail.contains("per line"), "{body}: {detail}");
     }
 }
 
 #[test]
 fn the_content_type_of_curl_is_refused_with_the_flags_to_use() {
-    let body = joined(&events(1), false, "");
-    let detail = detail(&Relay::plain(), "application/x-www-form-urlencoded", &body, 415, "unsupported-media-type");
+    let body = join_events(&events(1), false, "");
+    let detail = expect_error_detail(
+        &Relay::start_default(),
+        "application/x-www-form-urlencoded",
+        &body,
+        415,
+        "unsupported-media-type",
+    );
     assert!([NDJSON, "one event per line", "--data-binary"].iter().all(|part| detail.contains(part)), "{detail}");
 }
 
@@ -82,20 +88,22 @@ fn a_pretty_printed_batch_above_the_line_limit_is_not_told_to_split() {
     let events = events(1);
     for (body, advice) in [
         (format!("{:#}", json!(events)), "JSON array"),
-        (joined(&events, true, "\n"), "pretty-printed"),
-        (joined(&events, false, "\n"), "split the batch"),
+        (join_events(&events, true, "\n"), "pretty-printed"),
+        (join_events(&events, false, "\n"), "split the batch"),
     ] {
-        let detail = detail(&relay, NDJSON, &body, 413, "too-many-events");
+        let detail = expect_error_detail(&relay, NDJSON, &body, 413, "too-many-events");
         assert!(detail.contains(advice), "{detail}");
     }
 }
 
 #[test]
 fn a_batch_in_a_websocket_message_is_refused_with_the_remedy() {
-    let (relay, events) = (Relay::plain(), events(1));
-    let mut socket = Ws::hello(&relay, "emitter", "a");
-    for message in [json!(events).to_string(), joined(&events, false, "\n"), joined(&events, false, ""), "{".into()] {
-        socket.text(&message);
+    let (relay, events) = (Relay::start_default(), events(1));
+    let mut socket = Ws::connect_as(&relay, "emitter", "a");
+    for message in
+        [json!(events).to_string(), join_events(&events, false, "\n"), join_events(&events, false, ""), "{".into()]
+    {
+        socket.send_text(&message);
         let error = socket.expect_error("invalid-json");
         assert!(error["detail"].as_str().unwrap().contains("one event per WebSocket message"), "{error}");
     }

@@ -13,7 +13,7 @@ struct Case {
 }
 
 /// An event of level `redacted` that arrives as `metadata`.
-fn redacted(kind: &'static str, data: &'static str, lowered: &'static str) -> Case {
+fn redacted_case(kind: &'static str, data: &'static str, lowered: &'static str) -> Case {
     Case { kind, capture: "redacted", ceiling: "metadata", data, reached: "metadata", lowered }
 }
 
@@ -23,12 +23,12 @@ fn session_event(kind: &str, seq: u64) -> EventBuilder {
 
 /// Sends the cases and reads each at a stream and a WebSocket with the ceiling, live and replayed.
 #[track_caller]
-fn check(cases: &[Case]) {
-    let relay = Relay::plain();
+fn check_cases(cases: &[Case]) {
+    let relay = Relay::start_default();
     for (seq, case) in cases.iter().enumerate() {
         let seq = seq as u64 + 1;
         let mut stream = Sse::subscribe(&relay, &[("capture", case.ceiling)]);
-        let mut socket = Ws::hello(&relay, "consumer", "watcher");
+        let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
         socket.subscribe("s", &format!(r#""capture":"{}""#, case.ceiling));
         let with_data = |event: EventBuilder, data: &str| if data.is_empty() { event } else { event.data(data) };
         let sent = with_data(
@@ -38,8 +38,8 @@ fn check(cases: &[Case]) {
         let expected = sent.clone().capture(case.reached).without("data");
         let expected = with_data(expected, case.lowered).build();
         relay.publish(&[sent.build()]);
-        assert_eq!(stream.event(), expected, "{} {} under {}", case.kind, case.capture, case.ceiling);
-        assert_eq!(socket.message(), expected, "the same on a WebSocket");
+        assert_eq!(stream.next_event(), expected, "{} {} under {}", case.kind, case.capture, case.ceiling);
+        assert_eq!(socket.read_text(), expected, "the same on a WebSocket");
         let from = format!(r#"[{{"session":"s","seq":{}}}]"#, seq - 1);
         let replayed = Sse::replay(&relay, &[("capture", case.ceiling), ("from", &from)]);
         assert_eq!(replayed.last().map(Message::data), Some(expected.as_str()), "the same in a replay");
@@ -49,7 +49,7 @@ fn check(cases: &[Case]) {
 }
 
 #[test]
-fn the_target_is_the_ceiling_except_that_redaction_is_never_claimed() {
+fn events_are_lowered_to_the_ceiling_but_full_never_becomes_redacted() {
     const RESULT: &str = r#"{"tool":{"name":"Bash"},"result":"all","result_redacted":"some","status":"ok"}"#;
     const METADATA: &str = r#"{"tool":{"name":"Bash"},"status":"ok"}"#;
     let mut cases = Vec::new();
@@ -71,14 +71,14 @@ fn the_target_is_the_ceiling_except_that_redaction_is_never_claimed() {
     ] {
         cases.push(Case { kind: "tool.completed", capture, ceiling, data: RESULT, reached, lowered });
     }
-    check(&cases);
+    check_cases(&cases);
 }
 
 #[test]
-fn fields_above_the_target_go_wherever_they_are() {
+fn fields_above_the_target_level_are_removed_at_any_position() {
     let case =
         |kind, data, lowered| Case { kind, capture: "full", ceiling: "metadata", data, reached: "metadata", lowered };
-    check(&[
+    check_cases(&[
         case("tool.failed", r#"{"error":{"type":"E","message":"secret"}}"#, r#"{"error":{"type":"E"}}"#),
         case("tool.failed", r#"{"error":{"message":"secret"}}"#, r#"{"error":{}}"#),
         case("tool.failed", r#"{"error.message":"secret","kept":1}"#, r#"{"kept":1}"#),
@@ -120,18 +120,18 @@ fn fields_above_the_target_go_wherever_they_are() {
 }
 
 #[test]
-fn a_value_of_another_kind_than_the_path_needs_goes() {
-    check(&[
-        redacted("tool.failed", r#"{"error":"secret text","k":1}"#, r#"{"k":1}"#),
-        redacted("tool.failed", r#"{"error":["secret"],"k":1}"#, r#"{"k":1}"#),
-        redacted("resource.retrieval.returned", r#"{"documents":"secret","k":1}"#, r#"{"k":1}"#),
-        redacted("resource.retrieval.returned", r#"{"documents":{"content":"secret"},"k":1}"#, r#"{"k":1}"#),
-        redacted(
+fn value_of_an_unexpected_json_type_is_removed() {
+    check_cases(&[
+        redacted_case("tool.failed", r#"{"error":"secret text","k":1}"#, r#"{"k":1}"#),
+        redacted_case("tool.failed", r#"{"error":["secret"],"k":1}"#, r#"{"k":1}"#),
+        redacted_case("resource.retrieval.returned", r#"{"documents":"secret","k":1}"#, r#"{"k":1}"#),
+        redacted_case("resource.retrieval.returned", r#"{"documents":{"content":"secret"},"k":1}"#, r#"{"k":1}"#),
+        redacted_case(
             "resource.retrieval.returned",
             r#"{"documents":["secret",{"id":1}],"k":1}"#,
             r#"{"documents":[{"id":1}],"k":1}"#,
         ),
-        redacted(
+        redacted_case(
             "resource.citation.recorded",
             r#"{"citations":[{"source":"secret","index":0}]}"#,
             r#"{"citations":[{"index":0}]}"#,
@@ -140,49 +140,49 @@ fn a_value_of_another_kind_than_the_path_needs_goes() {
 }
 
 #[test]
-fn texts_of_attention_degrade_to_structure() {
-    check(&[
-        redacted(
+fn attention_texts_are_replaced_by_ids_and_generic_prompts() {
+    check_cases(&[
+        redacted_case(
             "attention.requested",
             r#"{"kind":"permission","prompt":"rm -rf"}"#,
             r#"{"kind":"permission","prompt":"coder requests permission"}"#,
         ),
-        redacted(
+        redacted_case(
             "attention.requested",
             r#"{"prompt":"secret","k":1}"#,
             r#"{"prompt":"coder requests attention","k":1}"#,
         ),
-        redacted("attention.requested", r#"{"prompt":["secret"],"kind":"form"}"#, r#"{"kind":"form"}"#),
-        redacted("attention.requested", r#"{"kind":"form"}"#, r#"{"kind":"form"}"#),
-        redacted(
+        redacted_case("attention.requested", r#"{"prompt":["secret"],"kind":"form"}"#, r#"{"kind":"form"}"#),
+        redacted_case("attention.requested", r#"{"kind":"form"}"#, r#"{"kind":"form"}"#),
+        redacted_case(
             "attention.requested",
             r#"{"options":[{"id":"allow","label":"Allow it"},{"label":"no id","x":1},"text",{"id":"deny"}],"context":"secret"}"#,
             r#"{"options":[{"id":"allow","label":"allow"},{"x":1},{"id":"deny"}]}"#,
         ),
-        redacted(
+        redacted_case(
             "attention.requested",
             r#"{"fields":[{"id":"1","label":"Database?","choices":[{"id":"a","label":"A"},1,{"label":"B"}]},null]}"#,
             r#"{"fields":[{"id":"1","label":"1","choices":[{"id":"a","label":"a"},{}]}]}"#,
         ),
-        redacted(
+        redacted_case(
             "attention.answered",
             r#"{"answer":{"option":"2","text":"secret","values":{"name":"x","staged":true,"n":-3.50,"l":["1"],"o":{},"z":null,"f":false}}}"#,
             r#"{"answer":{"option":"2","values":{"staged":true,"n":-3.50,"f":false}}}"#,
         ),
     ]);
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::subscribe(&relay, &[("capture", "metadata")]);
     let base = session_event("attention.requested", 1).capture("redacted").data(r#"{"kind":"form","prompt":"x"}"#);
-    let sent = base.clone().text("subject", "a \"quoted\" \\ name\n").agent("agént");
+    let sent = base.clone().string_field("subject", "a \"quoted\" \\ name\n").agent("agént");
     relay.publish(&[sent.build()]);
     let prompt = "agént requests form: a \"quoted\" \\ name\n";
-    let lowered: serde_json::Value = serde_json::from_str(&stream.event()).unwrap();
+    let lowered: serde_json::Value = serde_json::from_str(&stream.next_event()).unwrap();
     assert_eq!(lowered["data"]["prompt"], prompt);
 }
 
 #[test]
-fn the_level_reached_is_written_in_place_or_appended() {
-    let relay = Relay::plain();
+fn resulting_capture_level_is_written_in_place_or_appended() {
+    let relay = Relay::start_default();
     let mut metadata = Sse::subscribe(&relay, &[("capture", "metadata")]);
     let mut none = Sse::subscribe(&relay, &[("capture", "none")]);
     let plain = event("s", 1).data(r#"{"a":1}"#).field("ext", "2");
@@ -202,13 +202,13 @@ fn the_level_reached_is_written_in_place_or_appended() {
 
     let escaped = event("s", 4).capture("full").data("{}").build().replace("\"capture\"", r#""c\u0061pture""#);
     relay.publish(&[&escaped]);
-    let lowered: serde_json::Value = serde_json::from_str(&none.event()).unwrap();
+    let lowered: serde_json::Value = serde_json::from_str(&none.next_event()).unwrap();
     assert_eq!((&lowered["capture"], &lowered["data"]), (&"none".into(), &serde_json::Value::Null));
 }
 
 #[test]
 fn filters_see_the_event_as_it_was_received() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::subscribe(&relay, &[("capture", "none"), ("filter", r#"{"capture":"full"}"#)]);
     let sent = event("s", 1).capture("full").data("{}");
     relay.publish(&[event("s", 0).capture("none").build(), sent.build()]);
@@ -217,7 +217,7 @@ fn filters_see_the_event_as_it_was_received() {
 
 #[test]
 fn agent_events_are_lowered_too() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::subscribe(&relay, &[("capture", "metadata")]);
     let sent = agent_event("agent.health").capture("redacted").data(r#"{"status":"ok","detail":"secret"}"#);
     relay.publish(&[sent.build()]);

@@ -16,7 +16,7 @@ fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
 }
 
 /// The one line with which the start was refused.
-fn refused(arguments: &[&str], environment: &[(&str, &str)]) -> String {
+fn startup_error(arguments: &[&str], environment: &[(&str, &str)]) -> String {
     let output = run(arguments, environment);
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     assert!(output.stdout.is_empty(), "{output:?}");
@@ -29,8 +29,8 @@ fn refused(arguments: &[&str], environment: &[(&str, &str)]) -> String {
 struct TempFile(PathBuf);
 
 impl TempFile {
-    fn holding(name: &str, content: &[u8]) -> Self {
-        let path = crate::support::scratch(name);
+    fn with_content(name: &str, content: &[u8]) -> Self {
+        let path = crate::support::scratch_path(name);
         fs::write(&path, content).unwrap();
         Self(path)
     }
@@ -70,7 +70,7 @@ fn version_goes_to_standard_output() {
 }
 
 #[test]
-fn a_bad_value_is_one_line_that_names_setting_value_and_what_is_accepted() {
+fn bad_value_gives_one_line_with_the_setting_value_and_accepted_values() {
     for (variable, value, accepted) in [
         ("AEP_PORT", "65536", "0 to 65535"),
         ("AEP_PORT", "http", "0 to 65535"),
@@ -87,26 +87,26 @@ fn a_bad_value_is_one_line_that_names_setting_value_and_what_is_accepted() {
         ("AEP_LOG", "a=b=c", "filter directives"),
         ("AEP_METRICS", "maybe", "on or off"),
     ] {
-        let line = refused(&[], &[(variable, value)]);
+        let line = startup_error(&[], &[(variable, value)]);
         assert!(line.starts_with(&format!("aep-relay: {variable} is {value:?}; accepted: ")), "{line}");
         assert!(line.contains(accepted), "{line}");
 
         let flag = format!("--{}", variable[4..].to_lowercase().replace('_', "-"));
-        let line = refused(&[&format!("{flag}={value}")], &[]);
+        let line = startup_error(&[&format!("{flag}={value}")], &[]);
         assert!(line.starts_with(&format!("aep-relay: {flag} is {value:?}; accepted: ")), "{line}");
     }
 }
 
 #[test]
-fn a_port_of_kubernetes_is_refused_with_where_it_comes_from() {
-    let line = refused(&[], &[("AEP_PORT", "tcp://10.0.0.1:8787")]);
+fn port_url_set_by_kubernetes_is_rejected_with_an_explanation() {
+    let line = startup_error(&[], &[("AEP_PORT", "tcp://10.0.0.1:8787")]);
     assert!(line.starts_with("aep-relay: AEP_PORT is \"tcp://10.0.0.1:8787\"; accepted: 0 to 65535"), "{line}");
     assert!(line.contains("Kubernetes sets AEP_PORT to a tcp:// URL"), "{line}");
 }
 
 /// A stack larger than the address space stands for whatever else keeps a thread from starting.
 #[test]
-fn a_start_without_threads_says_so() {
+fn failure_to_start_a_thread_is_reported() {
     let output = run(&["--port=0", "--cores=2"], &[("RUST_MIN_STACK", &(1_u64 << 50).to_string())]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let said = String::from_utf8(output.stderr).unwrap();
@@ -115,7 +115,7 @@ fn a_start_without_threads_says_so() {
 }
 
 #[test]
-fn a_port_that_is_taken_is_named() {
+fn port_in_use_is_named_in_the_error() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     let output = run(&["--port", &address.port().to_string()], &[]);
@@ -125,24 +125,24 @@ fn a_port_that_is_taken_is_named() {
 }
 
 #[test]
-fn an_unknown_or_incomplete_flag_is_one_line_too() {
-    let line = refused(&["--prot", "1"], &[]);
+fn unknown_or_incomplete_flag_gives_a_one_line_error() {
+    let line = startup_error(&["--prot", "1"], &[]);
     assert!(line.contains("'--prot'") && line.contains("did you mean '--port'?"), "{line}");
-    assert!(refused(&["stray"], &[]).contains("'stray'"));
-    assert!(refused(&["--port"], &[]).contains("--port"));
-    assert!(refused(&["--buffer", "--port"], &[]).contains("--buffer"));
+    assert!(startup_error(&["stray"], &[]).contains("'stray'"));
+    assert!(startup_error(&["--port"], &[]).contains("--port"));
+    assert!(startup_error(&["--buffer", "--port"], &[]).contains("--buffer"));
 }
 
 #[test]
 fn a_token_has_no_flag_and_is_never_shown() {
     for arguments in [&["--token", "hunter2"][..], &["--token=hunter2"]] {
-        let line = refused(arguments, &[]);
+        let line = startup_error(arguments, &[]);
         assert!(line.contains("'--token'") && line.contains("'--token-file'") && !line.contains("hunter2"), "{line}");
     }
-    let line = refused(&[], &[("AEP_TOKEN", "hunter2 with spaces")]);
+    let line = startup_error(&[], &[("AEP_TOKEN", "hunter2 with spaces")]);
     assert!(line.starts_with("aep-relay: AEP_TOKEN ") && !line.contains("hunter2"), "{line}");
     // Beside a fault elsewhere it stays hidden as well.
-    assert!(!refused(&["--port=x"], &[("AEP_TOKEN", "hunter2")]).contains("hunter2"));
+    assert!(!startup_error(&["--port=x"], &[("AEP_TOKEN", "hunter2")]).contains("hunter2"));
 }
 
 #[test]
@@ -155,17 +155,17 @@ fn a_token_file_must_hold_exactly_one_usable_token() {
         ("binary", b"hunter2\xff"),
         ("too-long", &[b'h'; 1025]),
     ] {
-        let file = TempFile::holding(name, content);
-        let line = refused(&["--token-file", file.path()], &[]);
+        let file = TempFile::with_content(name, content);
+        let line = startup_error(&["--token-file", file.path()], &[]);
         assert!(
             line.starts_with("aep-relay: --token-file is ") && line.contains("a file that holds 1 to 1024"),
             "{line}"
         );
         assert!(!line.contains("hunter2"), "{line}");
-        let line = refused(&[], &[("AEP_TOKEN_FILE", file.path())]);
+        let line = startup_error(&[], &[("AEP_TOKEN_FILE", file.path())]);
         assert!(line.starts_with("aep-relay: AEP_TOKEN_FILE is "), "{line}");
     }
-    let line = refused(&["--token-file", "/nonexistent/token"], &[]);
+    let line = startup_error(&["--token-file", "/nonexistent/token"], &[]);
     assert!(line.contains("\"/nonexistent/token\": No such file"), "{line}");
 }
 
@@ -174,9 +174,9 @@ fn configuration_and_token_files_work_as_windows_saves_them() {
     let encodings: [fn(String) -> Vec<u8>; 2] =
         [String::into_bytes, |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect()];
     for encode in encodings {
-        let token = TempFile::holding("windows-token", &encode("\u{feff}hunter2 \r\n\r\n".to_owned()));
+        let token = TempFile::with_content("windows-token", &encode("\u{feff}hunter2 \r\n\r\n".to_owned()));
         let file =
-            TempFile::holding("windows.toml", &encode(format!("\u{feff}token-file = {:?}\r\n\r\n", token.path())));
+            TempFile::with_content("windows.toml", &encode(format!("\u{feff}token-file = {:?}\r\n\r\n", token.path())));
         let relay = Relay::start(|options| {
             options.env("AEP_CONFIG", format!("{}\r", file.path()));
         });
@@ -187,7 +187,7 @@ fn configuration_and_token_files_work_as_windows_saves_them() {
 
 /// It cannot listen, so it ends; what it says at start it has said by then.
 #[test]
-fn a_misspelt_variable_is_warned_of_by_name_alone() {
+fn misspelt_variable_gets_a_warning_without_its_value() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
     let environment = [("AEP_TOEKN", "hunter2"), ("AEP_SOURCE", "hunter3"), ("AEP_PORT", &port)];
@@ -201,7 +201,7 @@ fn a_misspelt_variable_is_warned_of_by_name_alone() {
 }
 
 #[test]
-fn a_variable_that_is_no_unicode_is_refused_not_ignored() {
+fn non_unicode_variable_is_rejected_not_ignored() {
     use std::os::unix::ffi::OsStrExt;
     let mut command = Command::new(Relay::binary());
     command.env("AEP_PORT", std::ffi::OsStr::from_bytes(b"80\xff"));
@@ -215,17 +215,17 @@ fn a_variable_that_is_no_unicode_is_refused_not_ignored() {
 }
 
 #[test]
-fn a_wrong_file_ends_the_start_and_the_check_with_the_same_line() {
-    let file = TempFile::holding("wrong.toml", b"buffer = 5\nmax-conections = 10\n");
+fn invalid_config_fails_startup_and_check_config_with_the_same_error() {
+    let file = TempFile::with_content("wrong.toml", b"buffer = 5\nmax-conections = 10\n");
     let expected =
         format!("aep-relay: {}:2: unknown setting max-conections; did you mean max-connections?", file.path());
-    assert_eq!(refused(&["--config", file.path()], &[]), expected);
-    assert_eq!(refused(&["check-config", file.path()], &[]), expected);
+    assert_eq!(startup_error(&["--config", file.path()], &[]), expected);
+    assert_eq!(startup_error(&["check-config", file.path()], &[]), expected);
 }
 
 #[test]
-fn a_checked_file_is_told_with_the_source_of_each_setting_and_without_secrets() {
-    let file = TempFile::holding("right.toml", b"buffer = 5\nmax-batch = 5\n");
+fn check_config_prints_the_source_of_each_setting_and_no_secrets() {
+    let file = TempFile::with_content("right.toml", b"buffer = 5\nmax-batch = 5\n");
     let output =
         run(&["check-config", file.path(), "--host=0.0.0.0"], &[("AEP_MAX_BATCH", "7"), ("AEP_TOKEN", "hunter2")]);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -244,7 +244,7 @@ fn a_checked_file_is_told_with_the_source_of_each_setting_and_without_secrets() 
 }
 
 #[track_caller]
-fn printed(arguments: &[&str], environment: &[(&str, &str)]) -> String {
+fn run_for_stdout(arguments: &[&str], environment: &[(&str, &str)]) -> String {
     let output = run(arguments, environment);
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -252,17 +252,17 @@ fn printed(arguments: &[&str], environment: &[(&str, &str)]) -> String {
 
 #[test]
 fn short_help_fits_in_60_lines_with_three_examples() {
-    let help = printed(&["-h"], &[]);
+    let help = run_for_stdout(&["-h"], &[]);
     assert!(help.lines().count() <= 60, "{help}");
     assert!(help.contains("--port") && !help.contains("--max-scalars"), "{help}");
     assert_eq!(help.lines().filter(|line| line.starts_with("  aep-relay ")).count(), 3, "{help}");
-    assert_eq!(printed(&["help"], &[]), printed(&["--help"], &[]));
+    assert_eq!(run_for_stdout(&["help"], &[]), run_for_stdout(&["--help"], &[]));
 }
 
 #[cfg(feature = "client")]
 #[test]
 fn both_forms_of_the_help_list_every_command_that_has_a_man_page_with_the_everyday_ones_first() {
-    let man = printed(&["generate", "man"], &[]);
+    let man = run_for_stdout(&["generate", "man"], &[]);
     let titles = man.lines().filter_map(|line| line.strip_prefix(".TH aep-relay-")?.split(' ').next());
     let mut commands: Vec<&str> = Vec::new();
     for title in titles {
@@ -272,7 +272,7 @@ fn both_forms_of_the_help_list_every_command_that_has_a_man_page_with_the_everyd
     }
     assert!(commands.len() > 30 && commands.starts_with(&["demo", "setup", "doctor", "serve", "tail"]), "{commands:?}");
     for flag in ["-h", "--help"] {
-        let help = printed(&[flag], &[]);
+        let help = run_for_stdout(&[flag], &[]);
         let groups = help.split_once("Get started:").unwrap().1.split_once("Options:").unwrap().0;
         let mut words = groups.split([' ', ',', '\n']);
         assert!(commands.iter().all(|command| words.any(|word| word == *command)), "{commands:?}\n{help}");
@@ -280,25 +280,26 @@ fn both_forms_of_the_help_list_every_command_that_has_a_man_page_with_the_everyd
 }
 
 #[test]
-fn serve_runs_the_relay_with_flags_on_both_sides_and_reloads() {
-    let file = TempFile::holding("serve.toml", b"max-batch = 1\n");
+fn serve_accepts_flags_before_and_after_it_and_reloads() {
+    let file = TempFile::with_content("serve.toml", b"max-batch = 1\n");
     let mut relay = Relay::start(|options| {
-        options.before(&format!("set -- --host 127.0.0.1 --metrics serve --page off --config {:?}", file.path()));
+        options
+            .shell_prelude(&format!("set -- --host 127.0.0.1 --metrics serve --page off --config {:?}", file.path()));
     });
-    let batch = numbered("s", 0..2);
-    relay.post_lines(batch.join("\n")).expect_refusal(413, "too-many-events");
+    let batch = numbered_events("s", 0..2);
+    relay.post_lines(batch.join("\n")).expect_error(413, "too-many-events");
     fs::write(&file.0, "max-batch = 2\n").unwrap();
     relay.reload();
     relay.publish(&batch);
-    assert!(relay.term().success());
-    assert!(refused(&["serve", "--max-body", "x"], &[]).contains("--max-body"));
-    assert!(printed(&["serve", "--help"], &[]).contains("--max-scalars"));
-    assert!(printed(&["serve", "-h"], &[]).lines().count() <= 60);
+    assert!(relay.terminate().success());
+    assert!(startup_error(&["serve", "--max-body", "x"], &[]).contains("--max-body"));
+    assert!(run_for_stdout(&["serve", "--help"], &[]).contains("--max-scalars"));
+    assert!(run_for_stdout(&["serve", "-h"], &[]).lines().count() <= 60);
 }
 
 #[test]
 fn a_small_plain_number_for_a_long_duration_gets_a_warning() {
-    let warns = |flag: &str| printed(&["check-config", flag], &[]).contains("add a unit");
+    let warns = |flag: &str| run_for_stdout(&["check-config", flag], &[]).contains("add a unit");
     for setting in ["history-age", "cluster-age", "subscription-expiry", "device-resume-time"] {
         let warned = ["90", "90s", "12h", "3600"].map(|value| warns(&format!("--{setting}={value}")));
         assert_eq!(warned, [true, false, false, false], "{setting}");
@@ -314,8 +315,8 @@ fn the_help_of_every_subcommand_has_an_example() {
     let (mut paths, mut checked, mut missing) = (vec![String::new()], 0, Vec::new());
     while let Some(path) = paths.pop() {
         let words: Vec<&str> = path.split_whitespace().collect();
-        let help = printed(&[&["help"], &words[..]].concat(), &[]);
-        for help in [&help, &printed(&[&words[..], &["-h"]].concat(), &[])] {
+        let help = run_for_stdout(&[&["help"], &words[..]].concat(), &[]);
+        for help in [&help, &run_for_stdout(&[&words[..], &["-h"]].concat(), &[])] {
             if !help.split_once("Example").is_some_and(|(_, examples)| examples.contains(&format!("aep-relay{path}"))) {
                 missing.push(path.clone());
             }
@@ -332,7 +333,7 @@ fn the_help_of_every_subcommand_has_an_example() {
 
 #[test]
 fn startup_and_check_config_refuse_unusable_files_alike() {
-    let file = TempFile::holding("plain-file", b"not JSON");
+    let file = TempFile::with_content("plain-file", b"not JSON");
     let (missing, data) = (format!("{}-missing/file", file.path()), format!("{}-data", file.path()));
     for (variable, value, reason) in [
         ("AEP_DATA_DIR", file.path(), "Not a directory"),
@@ -345,7 +346,7 @@ fn startup_and_check_config_refuse_unusable_files_alike() {
         ("AEP_LISTEN", &format!("unix:{missing}"), &missing),
     ] {
         let environment = [("AEP_PORT", "0"), ("AEP_DEVICES", "on"), ("AEP_DATA_DIR", &data), (variable, value)];
-        let checked = refused(&["check-config"], &environment);
+        let checked = startup_error(&["check-config"], &environment);
         assert!(!Path::new(&data).exists(), "check-config creates nothing");
         let started = run(&[], &environment);
         let _missing = fs::remove_dir_all(&data);
@@ -354,17 +355,17 @@ fn startup_and_check_config_refuse_unusable_files_alike() {
             assert!(message.contains(reason) && !message.contains("hunter2"), "{variable}: {message}");
         }
     }
-    let unused = printed(&["check-config"], &[("AEP_DATA_DIR", file.path())]);
+    let unused = run_for_stdout(&["check-config"], &[("AEP_DATA_DIR", file.path())]);
     assert!(unused.contains("warning: cannot use "), "{unused}");
 }
 
 #[test]
 fn a_tilde_is_the_home_directory_unless_data_is_already_stored_under_that_name() {
-    let root = crate::support::scratch("tilde");
+    let root = crate::support::scratch_path("tilde");
     fs::create_dir_all(root.join("~/old")).unwrap();
     for (setting, expected) in [("~/data", "home/data"), ("~/old", "~/old")] {
         let _relay = Relay::start(|options| {
-            options.before(&format!("cd {root:?}")).env("HOME", root.join("home").display());
+            options.shell_prelude(&format!("cd {root:?}")).env("HOME", root.join("home").display());
             options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", setting);
         });
         assert!(root.join(expected).join("delivery.db").exists(), "{setting}");
@@ -385,10 +386,10 @@ fn drain_stops_the_relay_that_the_admin_flag_names() {
     });
     let environment = [("AEP_ADMIN_URL", first_url.as_str()), ("AEP_ADMIN_TOKEN", "operator")];
     let port = second_url.rsplit(':').next().unwrap();
-    assert!(refused(&["drain", "--admin", port, "--admin-url", &first_url], &environment).contains("both name"));
-    assert!(refused(&["drain", "--port", port], &environment).contains("--port does not apply"));
-    assert!(refused(&["--drain-spread=5", "drain"], &environment).contains("--drain-spread does not apply"));
-    printed(&["drain", "--admin", port], &environment);
+    assert!(startup_error(&["drain", "--admin", port, "--admin-url", &first_url], &environment).contains("both name"));
+    assert!(startup_error(&["drain", "--port", port], &environment).contains("--port does not apply"));
+    assert!(startup_error(&["--drain-spread=5", "drain"], &environment).contains("--drain-spread does not apply"));
+    run_for_stdout(&["drain", "--admin", port], &environment);
     assert!(second.exit_status().success());
     assert_eq!(first.post(event("s", 1).build()).status, 202);
 }
@@ -396,14 +397,14 @@ fn drain_stops_the_relay_that_the_admin_flag_names() {
 #[cfg(feature = "client")]
 #[test]
 fn client_commands_do_not_validate_server_settings() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let sent = event("s", 1).build();
     relay.publish(&[&sent]);
-    let file = TempFile::holding("server.toml", b"buffer = 0\nadmin-token-file = '/nonexistent'");
+    let file = TempFile::with_content("server.toml", b"buffer = 0\nadmin-token-file = '/nonexistent'");
     let link = format!("tcp://{}", relay.address());
     let environment = [("AEP_PORT", link.as_str()), ("AEP_DATABASE_URL", "x"), ("AEP_CONFIG", file.path())];
     let url = format!("http://{}", relay.address());
-    assert_eq!(printed(&["tail", "--url", &url, "--from=all", "-n1"], &environment).trim_end(), sent);
+    assert_eq!(run_for_stdout(&["tail", "--url", &url, "--from=all", "-n1"], &environment).trim_end(), sent);
 }
 
 #[cfg(feature = "client")]
@@ -411,7 +412,11 @@ fn client_commands_do_not_validate_server_settings() {
 fn the_demo_uses_loopback_and_a_fresh_token_whatever_the_environment() {
     let tokens = ["TERM", "HUP"].map(|signal| {
         let mut demo = Relay::start(|options| {
-            options.before("set -- demo").env("AEP_HOST", "127.0.0.2").env("AEP_CONFIG", "/nonexistent").token("own");
+            options
+                .shell_prelude("set -- demo")
+                .env("AEP_HOST", "127.0.0.2")
+                .env("AEP_CONFIG", "/nonexistent")
+                .token("own");
         });
         wait_until("the instructions are printed", || demo.stdout().contains("Ctrl-C"));
         let (stdout, prefix) = (demo.stdout(), format!("http://127.0.0.1:{}/#token=", demo.address().port()));
@@ -422,7 +427,7 @@ fn the_demo_uses_loopback_and_a_fresh_token_whatever_the_environment() {
             .to_owned();
         assert_eq!(demo.get("/metrics").status, 401);
         let url = format!("http://{}", demo.address());
-        let event = printed(&["tail", "--url", &url, "--from=all", "-n1"], &[("AEP_TOKEN", &token)]);
+        let event = run_for_stdout(&["tail", "--url", &url, "--from=all", "-n1"], &[("AEP_TOKEN", &token)]);
         assert!(event.to_lowercase().contains("simulated"), "{event}");
         demo.signal(signal);
         assert!(demo.exit_status().success());

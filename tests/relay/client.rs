@@ -29,7 +29,7 @@ const ENCODINGS: [fn(&str) -> Vec<u8>; 4] = [
 ];
 
 /// The program with these arguments, which knows of that relay and nothing else.
-fn client(address: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Command {
+fn client_command(address: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Command {
     let mut command = Command::new(Relay::binary());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
         command.env_remove(name);
@@ -41,23 +41,23 @@ fn client(address: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Comma
 
 /// Its output when it has ended.
 fn run(relay: &Relay, arguments: &[&str]) -> Output {
-    client(relay.address(), relay.token(), arguments).output().unwrap()
+    client_command(relay.address(), relay.token(), arguments).output().unwrap()
 }
 
 #[track_caller]
-fn printed(output: &Output, status: i32) -> String {
+fn expect_stdout(output: &Output, status: i32) -> String {
     assert_eq!(output.status.code(), Some(status), "{output:?}");
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
 /// A program that runs on, and the lines that it has printed.
-struct Running {
+struct RunningCommand {
     child: Child,
     lines: Arc<Mutex<Vec<String>>>,
     notices: Arc<Mutex<Vec<String>>>,
 }
 
-impl Running {
+impl RunningCommand {
     fn start(mut command: Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let collect = |output: Box<dyn Read + Send>| {
@@ -74,17 +74,20 @@ impl Running {
     }
 
     /// A tail that follows already.
-    fn tail(relay: &Relay, arguments: &[&str]) -> Self {
-        let before = relay.count("subscribers");
-        let tail = Self::start(client(relay.address(), relay.token(), &[&["tail"], arguments].concat()));
-        wait_until("the tail has subscribed", || relay.count("subscribers") > before);
+    fn start_tail(relay: &Relay, arguments: &[&str]) -> Self {
+        let before = relay.health_count("subscribers");
+        let tail = Self::start(client_command(relay.address(), relay.token(), &[&["tail"], arguments].concat()));
+        wait_until("the tail has subscribed", || relay.health_count("subscribers") > before);
         tail
     }
 
     /// Starts `tail --positions` with a new file, and waits until it has saved its starting point.
-    fn first_run(relay: &Relay, path: &Path) -> Self {
-        let tail =
-            Self::start(client(relay.address(), relay.token(), &["tail", "--positions", path.to_str().unwrap()]));
+    fn start_with_new_positions_file(relay: &Relay, path: &Path) -> Self {
+        let tail = Self::start(client_command(
+            relay.address(),
+            relay.token(),
+            &["tail", "--positions", path.to_str().unwrap()],
+        ));
         wait_until("the positions file exists", || path.exists());
         tail
     }
@@ -94,7 +97,7 @@ impl Running {
     }
 
     #[track_caller]
-    fn wait_for(&self, lines: usize) {
+    fn wait_for_lines(&self, lines: usize) {
         wait_until(&format!("{lines} lines are printed"), || self.lines.lock().unwrap().len() >= lines);
     }
 
@@ -119,7 +122,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -127,7 +130,7 @@ impl Drop for Running {
 }
 
 /// Offers an event; whether somebody has accepted it.
-fn offer(address: SocketAddr, body: &str) -> bool {
+fn try_publish(address: SocketAddr, body: &str) -> bool {
     let Ok(mut stream) = TcpStream::connect(address) else { return false };
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     let head = "POST /events HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: application/json\r\n";
@@ -139,18 +142,18 @@ fn offer(address: SocketAddr, body: &str) -> bool {
 #[test]
 #[ignore = "slow"]
 fn a_tail_prints_each_event_once_through_twenty_restarts() {
-    through_restarts(20, &["tail"]);
+    check_tail_through_restarts(20, &["tail"]);
 }
 
 #[test]
-fn a_tail_by_websocket_comes_back_as_well() {
-    through_restarts(3, &["tail", "--ws"]);
+fn websocket_tail_reconnects_after_restarts() {
+    check_tail_through_restarts(3, &["tail", "--ws"]);
 }
 
 /// An emitter goes on publishing through all of it, and each life of the relay begins with a session that is new.
-fn through_restarts(restarts: usize, arguments: &[&str]) {
+fn check_tail_through_restarts(restarts: usize, arguments: &[&str]) {
     let address = free_address();
-    let tail = Running::start(client(address, None, arguments));
+    let tail = RunningCommand::start(client_command(address, None, arguments));
     tail.wait_for_notice("trying again");
     let is_over = Arc::new(AtomicBool::new(false));
     let emitter = thread::spawn({
@@ -159,7 +162,7 @@ fn through_restarts(restarts: usize, arguments: &[&str]) {
             let mut accepted = Vec::new();
             while !is_over.load(Ordering::Relaxed) {
                 let next = event("steady", accepted.len() as u64).build();
-                while !offer(address, &next) {
+                while !try_publish(address, &next) {
                     thread::park_timeout(std::time::Duration::from_millis(1));
                 }
                 accepted.push(next);
@@ -174,7 +177,7 @@ fn through_restarts(restarts: usize, arguments: &[&str]) {
             options.env("AEP_PORT", address.port());
         });
         let session = format!("life-{life}");
-        let events = numbered(&session, 0..3);
+        let events = numbered_events(&session, 0..3);
         relay.publish(&events);
         wait_until("the tail has come back", || tail.lines().iter().any(|line| *line == events[2]));
         expected.insert(session, events);
@@ -182,10 +185,10 @@ fn through_restarts(restarts: usize, arguments: &[&str]) {
             is_over.store(true, Ordering::Relaxed);
             expected.insert("steady".to_owned(), emitter.join().unwrap());
             let all = expected.values().map(Vec::len).sum();
-            tail.wait_for(all);
+            tail.wait_for_lines(all);
             break;
         }
-        assert!(relay.term().success());
+        assert!(relay.terminate().success());
     }
     let mut told: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for line in tail.lines() {
@@ -200,18 +203,18 @@ fn through_restarts(restarts: usize, arguments: &[&str]) {
 #[test]
 #[ignore = "slow"]
 fn a_hundred_thousand_events_pass_through_pub_and_tail() {
-    let relay = Relay::plain();
-    let mut tail = Running::tail(&relay, &["-n", "100000"]);
-    let path = crate::support::scratch("many");
+    let relay = Relay::start_default();
+    let mut tail = RunningCommand::start_tail(&relay, &["-n", "100000"]);
+    let path = crate::support::scratch_path("many");
     // What is of less severity may be left out where a tail is slow; what a session holds is enough to resume from.
     let text = |at: u64| event(&format!("s{}", at % 20), at / 20).id(&at.to_string()).severity("notice").build() + "\n";
     let mut sent: Vec<String> = (0..100_000).map(text).collect();
     fs::write(&path, sent.concat()).unwrap();
-    let mut publishing = client(relay.address(), None, &["pub"]);
+    let mut publishing = client_command(relay.address(), None, &["pub"]);
     let output = publishing.stdin(File::open(&path).unwrap()).output().unwrap();
-    assert_eq!((printed(&output, 0), output.stderr.len()), (String::new(), 0), "{output:?}");
+    assert_eq!((expect_stdout(&output, 0), output.stderr.len()), (String::new(), 0), "{output:?}");
     fs::remove_file(path).unwrap();
-    tail.wait_for(100_000);
+    tail.wait_for_lines(100_000);
     assert_eq!(tail.status(), Some(0));
     let mut told = tail.lines();
     told.sort_unstable();
@@ -220,14 +223,14 @@ fn a_hundred_thousand_events_pass_through_pub_and_tail() {
 }
 
 #[test]
-fn a_tail_goes_on_where_its_file_says() {
-    let relay = Relay::plain();
-    let path = crate::support::scratch("positions");
+fn tail_resumes_from_its_positions_file() {
+    let relay = Relay::start_default();
+    let path = crate::support::scratch_path("positions");
     let follow = ["--positions", path.to_str().unwrap()];
-    let events = numbered("s", 0..6);
-    let mut tail = Running::first_run(&relay, &path);
+    let events = numbered_events("s", 0..6);
+    let mut tail = RunningCommand::start_with_new_positions_file(&relay, &path);
     relay.publish(&events[..3]);
-    tail.wait_for(3);
+    tail.wait_for_lines(3);
     tail.interrupt();
     assert_eq!(tail.status(), Some(130));
     relay.publish(&events[3..5]);
@@ -237,33 +240,33 @@ fn a_tail_goes_on_where_its_file_says() {
         let kept = fs::read_to_string(&path).unwrap();
         fs::write(&path, kept.replacen('[', &format!("[{others}"), 1)).unwrap();
         let output = run(&relay, &[&["tail", "-n", "2"], &follow[..], ws].concat());
-        assert_eq!(printed(&output, 0).lines().collect::<Vec<_>>(), events[3..5], "{ws:?}");
+        assert_eq!(expect_stdout(&output, 0).lines().collect::<Vec<_>>(), events[3..5], "{ws:?}");
         fs::write(&path, kept).unwrap();
     }
     fs::write(&path, "nonsense").unwrap();
     let output = run(&relay, &[&["tail"], &follow[..]].concat());
-    assert_eq!(printed(&output, 1), "");
+    assert_eq!(expect_stdout(&output, 1), "");
     fs::remove_file(path).unwrap();
 }
 
 #[test]
-fn a_gap_is_told_in_words() {
+fn tail_prints_a_readable_gap_notice() {
     let relay = Relay::start(|options| {
         options.env("AEP_BUFFER", 2);
     });
-    let events = numbered("s", 0..9);
+    let events = numbered_events("s", 0..9);
     relay.publish(&events);
     for ws in [&[][..], &["--ws"]] {
         let output = run(&relay, &[&["tail", "-n", "2", "--from", "s:0:4"], ws].concat());
-        assert_eq!(printed(&output, 0).lines().collect::<Vec<_>>(), events[7..]);
+        assert_eq!(expect_stdout(&output, 0).lines().collect::<Vec<_>>(), events[7..]);
         let said = String::from_utf8(output.stderr).unwrap();
         assert_eq!(said, "aep-relay: gap in s: events after 4 and before 7 are no longer retained\n");
     }
 }
 
 #[test]
-fn a_tail_takes_conditions_and_shows_bytes_as_received() {
-    let relay = Relay::plain();
+fn tail_applies_filter_flags_and_prints_events_unchanged() {
+    let relay = Relay::start_default();
     let wanted = event("a", 1).kind("tool.failed").severity("error").build();
     let others = [
         event("b", 1).kind("tool.failed").severity("error").build(),
@@ -274,20 +277,20 @@ fn a_tail_takes_conditions_and_shows_bytes_as_received() {
     relay.publish(&[&others[..], std::slice::from_ref(&wanted)].concat());
     let conditions = ["--session=a", "--type=tool.*", "--severity=warning", r#"--filter={"agent":"coder"}"#];
     let asked = [&["tail", "--from=all", "-n=1"], &conditions[..]].concat();
-    assert_eq!(printed(&run(&relay, &asked), 0), format!("{wanted}\n"));
-    let raw = printed(&run(&relay, &[&asked[..], &["--raw"]].concat()), 0);
+    assert_eq!(expect_stdout(&run(&relay, &asked), 0), format!("{wanted}\n"));
+    let raw = expect_stdout(&run(&relay, &[&asked[..], &["--raw"]].concat()), 0);
     assert_eq!(raw, format!(": open\n\nid: a:0:1\nevent: tool.failed\ndata: {wanted}\n\n"));
     let output = run(&relay, &["tail", r#"--filter={"Agent":"coder"}"#]);
-    assert_eq!(printed(&output, 1), "");
+    assert_eq!(expect_stdout(&output, 1), "");
     assert!(String::from_utf8(output.stderr).unwrap().contains("invalid-filter"));
 }
 
 #[test]
 fn tail_exits_without_another_event_when_its_output_is_closed() {
-    let relay = Relay::plain();
-    relay.publish(&numbered("s", 0..1));
+    let relay = Relay::start_default();
+    relay.publish(&numbered_events("s", 0..1));
     for transport in [&[][..], &["--ws"]] {
-        let mut command = client(relay.address(), None, &[&["tail", "--from=all"], transport].concat());
+        let mut command = client_command(relay.address(), None, &[&["tail", "--from=all"], transport].concat());
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // Like `head -1`.
         BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
@@ -298,33 +301,33 @@ fn tail_exits_without_another_event_when_its_output_is_closed() {
 }
 
 #[test]
-fn one_event_is_made_of_flags_and_stands_behind_the_last() {
-    let relay = Relay::plain();
+fn pub_builds_an_event_from_flags_with_the_next_seq() {
+    let relay = Relay::start_default();
     relay.publish(&[event("s", 7).epoch(2).build()]);
     let data = r#"{"tool":{"name":"Bash"}}"#;
     let asked = ["pub", "--type=tool.requested", "--session=s", "--severity=notice", "--data", data];
-    let told: Value = serde_json::from_str(&printed(&run(&relay, &asked), 0)).unwrap();
+    let told: Value = serde_json::from_str(&expect_stdout(&run(&relay, &asked), 0)).unwrap();
     assert_eq!((&told["epoch"], &told["seq"], &told["severity"]), (&2.into(), &8.into(), &"notice".into()), "{told}");
     assert_eq!(told["data"].to_string(), data);
     assert_eq!(told["id"].as_str().unwrap().as_bytes()[14], b'7', "a UUID of version 7: {told}");
     let held = Sse::replay(&relay, &[("filter", r#"{"type":"tool.requested"}"#)]);
     assert_eq!(held.len(), 1);
-    assert_eq!(printed(&run(&relay, &["pub", "--type=agent.presence"]), 0).lines().count(), 1);
-    assert_eq!(printed(&run(&relay, &["pub", "--type=run.started"]), 1), "", "it has no session");
+    assert_eq!(expect_stdout(&run(&relay, &["pub", "--type=agent.presence"]), 0).lines().count(), 1);
+    assert_eq!(expect_stdout(&run(&relay, &["pub", "--type=run.started"]), 1), "", "it has no session");
 }
 
 #[test]
-fn the_first_bad_line_is_named_and_all_ahead_of_it_are_published() {
+fn pub_reports_the_first_bad_line_and_publishes_those_before_it() {
     // Larger batches than the relay takes are divided.
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BATCH", 3);
     });
-    let mut lines = numbered("s", 0..9);
+    let mut lines = numbered_events("s", 0..9);
     lines[7] = r#"{"aep":"0.1"}"#.to_owned();
-    let path = crate::support::scratch("lines");
+    let path = crate::support::scratch_path("lines");
     fs::write(&path, lines.join("\n")).unwrap();
     let output = run(&relay, &["pub", path.to_str().unwrap()]);
-    assert_eq!(printed(&output, 1), "");
+    assert_eq!(expect_stdout(&output, 1), "");
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(said.starts_with("aep-relay: line 8: invalid-event (400): ") && said.lines().count() == 1, "{said}");
     assert_eq!(Sse::replay(&relay, &[]).len(), 7);
@@ -334,11 +337,11 @@ fn the_first_bad_line_is_named_and_all_ahead_of_it_are_published() {
 #[test]
 fn a_publisher_waits_for_its_relay() {
     let address = free_address();
-    let mut publishing = client(address, None, &["pub"]);
+    let mut publishing = client_command(address, None, &["pub"]);
     publishing.stdin(Stdio::piped());
-    let mut publishing = Running::start(publishing);
+    let mut publishing = RunningCommand::start(publishing);
     let mut input = publishing.child.stdin.take().unwrap();
-    let events = numbered("s", 0..2);
+    let events = numbered_events("s", 0..2);
     writeln!(input, "{}", events[0]).unwrap();
     publishing.wait_for_notice("trying again");
     let relay = Relay::start(|options| {
@@ -358,58 +361,62 @@ fn a_command_is_acknowledged_rejected_or_refused() {
         options.token("sesame");
     });
     let accepts = r#"{"control":{"accepts":["control.cancel"]}}"#;
-    let mut target = Ws::hello_with(&relay, "both", "coder", accepts);
-    target.text(event("s", 1).build());
+    let mut target = Ws::connect_with_capabilities(&relay, "both", "coder", accepts);
+    target.send_text(event("s", 1).build());
     wait_until("the session is claimed", || relay.get("/connections").text().contains(r#""sessions":["s"]"#));
-    let roster = printed(&run(&relay, &["roster"]), 0);
+    let roster = expect_stdout(&run(&relay, &["roster"]), 0);
     assert_eq!(
         roster,
         "{\"session\":\"s\",\"agent\":\"coder\",\"instance\":\"coder-1\",\"control\":{\"accepts\":[\"control.cancel\"]}}\n"
     );
     for (seq, answer, status) in [(2, "control.accepted", 0), (3, "control.rejected", 1)] {
         let asked = ["send", "s", "control.cancel", "--run=r1", "--data", r#"{"scope":"run"}"#];
-        let mut sending = Running::start(client(relay.address(), relay.token(), &asked));
-        let command = target.json();
+        let mut sending = RunningCommand::start(client_command(relay.address(), relay.token(), &asked));
+        let command = target.read_json();
         assert_eq!((&command["run"], &command["data"]["scope"]), (&"r1".into(), &"run".into()), "{command}");
-        let answer = event("s", seq).kind(answer).text("cause", command["id"].as_str().unwrap()).build();
-        target.text(&answer);
+        let answer = event("s", seq).kind(answer).string_field("cause", command["id"].as_str().unwrap()).build();
+        target.send_text(&answer);
         assert_eq!(sending.status(), Some(status));
-        sending.wait_for(1);
+        sending.wait_for_lines(1);
         assert_eq!(sending.lines(), [answer]);
     }
     for (session, kind, code) in [("s", "control.pause", "unsupported"), ("nobody", "control.cancel", "no-route")] {
         let output = run(&relay, &["send", session, kind]);
-        assert_eq!(printed(&output, 1), "");
+        assert_eq!(expect_stdout(&output, 1), "");
         assert!(
             String::from_utf8(output.stderr).unwrap().contains(&format!("the relay refused the request: {code}: "))
         );
     }
     let output = run(&relay, &["send", "s", "control.cancel", "--wait=1"]);
-    assert_eq!(printed(&output, 1), "");
+    assert_eq!(expect_stdout(&output, 1), "");
     assert!(String::from_utf8(output.stderr).unwrap().contains("not acknowledged within 1.0 s"));
 }
 
 /// The verdict of a check, and its steps that went well.
 #[track_caller]
-fn checked(output: &Output, status: i32) -> (String, usize) {
-    let told = printed(output, status);
+fn parse_check_output(output: &Output, status: i32) -> (String, usize) {
+    let told = expect_stdout(output, status);
     assert!(output.stderr.is_empty(), "{output:?}");
     let verdict = told.split(':').next().unwrap().to_owned();
     (verdict, told.lines().filter(|line| line.starts_with('✓')).count())
 }
 
 #[test]
-fn a_check_ends_as_monitoring_plugins_do() {
+fn check_uses_monitoring_plugin_exit_codes() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    assert_eq!(checked(&run(&relay, &["check"]), 0), ("AEP OK".to_owned(), 8));
-    assert_eq!(checked(&run(&relay, &["check", "--warn=0"]), 1), ("AEP WARNING".to_owned(), 8));
-    assert_eq!(checked(&run(&relay, &["check", "--warn=0", "--critical=0"]), 2), ("AEP CRITICAL".to_owned(), 8));
-    let output = client(relay.address(), Some("wrong"), &["check"]).output().unwrap();
-    assert_eq!(checked(&output, 3), ("AEP UNKNOWN".to_owned(), 0));
-    let output = client(relay.address(), None, &["check", &format!("http://{}", free_address())]).output().unwrap();
-    assert_eq!(checked(&output, 2), ("AEP CRITICAL".to_owned(), 0));
+    assert_eq!(parse_check_output(&run(&relay, &["check"]), 0), ("AEP OK".to_owned(), 8));
+    assert_eq!(parse_check_output(&run(&relay, &["check", "--warn=0"]), 1), ("AEP WARNING".to_owned(), 8));
+    assert_eq!(
+        parse_check_output(&run(&relay, &["check", "--warn=0", "--critical=0"]), 2),
+        ("AEP CRITICAL".to_owned(), 8)
+    );
+    let output = client_command(relay.address(), Some("wrong"), &["check"]).output().unwrap();
+    assert_eq!(parse_check_output(&output, 3), ("AEP UNKNOWN".to_owned(), 0));
+    let output =
+        client_command(relay.address(), None, &["check", &format!("http://{}", free_address())]).output().unwrap();
+    assert_eq!(parse_check_output(&output, 2), ("AEP CRITICAL".to_owned(), 0));
 }
 
 #[test]
@@ -418,9 +425,9 @@ fn check_takes_a_url_flag_and_names_the_step_that_failed_or_was_slow() {
         options.env("AEP_MAX_BODY", 200);
     });
     let url = format!("--url=http://{}", relay.address());
-    let report = printed(&client(free_address(), None, &["check", &url]).output().unwrap(), 2);
+    let report = expect_stdout(&client_command(free_address(), None, &["check", &url]).output().unwrap(), 2);
     assert!(report.starts_with("AEP CRITICAL: step publish failed: "), "{report}");
-    let report = printed(&run(&Relay::plain(), &["check", "--warn=0ms", "--critical=1m"]), 1);
+    let report = expect_stdout(&run(&Relay::start_default(), &["check", "--warn=0ms", "--critical=1m"]), 1);
     assert!(report.starts_with("AEP WARNING: step ") && report.contains("was too slow"), "{report}");
 }
 
@@ -429,9 +436,9 @@ fn text_given_to_send_reaches_the_agent_but_does_not_pass_a_capture_ceiling() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let mut agent = Ws::hello(&relay, "emitter", "coder");
-    agent.text(event("s", 0).build());
-    agent.sync();
+    let mut agent = Ws::connect_as(&relay, "emitter", "coder");
+    agent.send_text(event("s", 0).build());
+    agent.sync_with_ping();
     let mut observer = Sse::open(&relay, "/stream?capture=metadata");
     for (line, is_visible) in [
         ("send s respond --subject=q --text=walnut", false),
@@ -440,9 +447,9 @@ fn text_given_to_send_reaches_the_agent_but_does_not_pass_a_capture_ceiling() {
         ("send s respond --subject=q --option=walnut", true),
     ] {
         let arguments: Vec<&str> = line.split(' ').collect();
-        let _command = Running::start(client(relay.address(), Some("sesame"), &arguments));
-        assert!(agent.json()["data"].to_string().contains("walnut"), "{line}");
-        assert_eq!(observer.event().contains("walnut"), is_visible, "{line}");
+        let _command = RunningCommand::start(client_command(relay.address(), Some("sesame"), &arguments));
+        assert!(agent.read_json()["data"].to_string().contains("walnut"), "{line}");
+        assert_eq!(observer.next_event().contains("walnut"), is_visible, "{line}");
     }
 }
 
@@ -463,26 +470,26 @@ fn invalid_commands_and_conflicting_flags_are_refused_before_connecting() {
         (r#"tail --agent=a --filter={"agent":"b"}"#, 1, "--agent conflicts with the agent key"),
     ] {
         let arguments: Vec<&str> = arguments.split(' ').collect();
-        let mut command = Running::start(client(free_address(), None, &arguments));
+        let mut command = RunningCommand::start(client_command(free_address(), None, &arguments));
         assert_eq!(command.status(), Some(status), "{arguments:?}");
         command.wait_for_notice(error);
     }
 }
 
 #[test]
-fn every_command_has_help_and_wrong_arguments_are_one_line() {
+fn every_command_has_help_and_reports_bad_arguments_in_one_line() {
     let address = free_address();
-    let output = client(address, None, &["--help"]).output().unwrap();
-    let help = printed(&output, 0);
+    let output = client_command(address, None, &["--help"]).output().unwrap();
+    let help = expect_stdout(&output, 0);
     for command in ["tail", "pub", "send", "questions", "roster", "check"] {
         assert!(help.lines().any(|line| line.trim_start().starts_with(&format!("{command} "))), "{command}\n{help}");
-        let told = printed(&client(address, None, &[command, "--help"]).output().unwrap(), 0);
+        let told = expect_stdout(&client_command(address, None, &[command, "--help"]).output().unwrap(), 0);
         assert!(told.contains("AEP_URL") && told.contains("AEP_TOKEN") && !told.contains("--cores"), "{told}");
     }
     for arguments in [&["tail", "--url=relay:8787"][..], &["tail", "--from=s"], &["send", "s"], &["pub", "--session=s"]]
     {
-        let output = client(address, None, arguments).output().unwrap();
-        assert_eq!(printed(&output, 2), "", "{arguments:?}");
+        let output = client_command(address, None, arguments).output().unwrap();
+        assert_eq!(expect_stdout(&output, 2), "", "{arguments:?}");
         assert_eq!(String::from_utf8(output.stderr).unwrap().lines().count(), 1, "{arguments:?}");
     }
 }

@@ -17,7 +17,7 @@ const OFFER: &str = "permessage-deflate; client_max_window_bits";
 /// The bit of a frame's first byte that marks a compressed message.
 const COMPRESSED: u8 = 0x40;
 
-fn relay(configure: impl FnOnce(&mut Options)) -> Relay {
+fn start_relay(configure: impl FnOnce(&mut Options)) -> Relay {
     Relay::start(|options| configure(options.env("AEP_COMPRESSION", "on").env("AEP_CORES", 1)))
 }
 
@@ -33,28 +33,28 @@ struct DeflateSocket {
 impl DeflateSocket {
     fn open(relay: &Relay, mut http: Http, offer: &str) -> Self {
         http.send(upgrade_request(relay, &[("Sec-WebSocket-Extensions", offer)]));
-        let head = http.response_head();
-        let agreed = head.field("sec-websocket-extensions").expect("compression is accepted");
+        let head = http.read_response_head();
+        let agreed = head.header("sec-websocket-extensions").expect("compression is accepted");
         assert!(agreed.starts_with("permessage-deflate; client_no_context_takeover"), "{agreed}");
         let takeover = !agreed.contains("server_no_context_takeover");
         Self { http, inflater: Decompress::new(false), takeover, wire_bytes: 0, plain_bytes: 0 }
     }
 
-    fn hello(relay: &Relay, http: Http, offer: &str) -> Self {
+    fn open_with_hello(relay: &Relay, http: Http, offer: &str) -> Self {
         let mut socket = Self::open(relay, http, offer);
         socket.send(HELLO);
-        assert_eq!(socket.json()["type"], "hello");
+        assert_eq!(socket.read_json()["type"], "hello");
         socket
     }
 
     fn subscribe(mut self, members: &str) -> Self {
         self.send(&format!(r#"{{"type":"subscribe","id":"s"{members}}}"#));
-        assert_eq!(self.json()["type"], "subscribed");
+        assert_eq!(self.read_json()["type"], "subscribed");
         self
     }
 
     fn send(&mut self, text: &str) {
-        self.http.send_if_open(frame_bytes(true, COMPRESSED | opcode::TEXT, &deflated(text.as_bytes())));
+        self.http.send_if_open(frame_bytes(true, COMPRESSED | opcode::TEXT, &deflate_payload(text.as_bytes())));
     }
 
     /// Returns the next message's opcode and content. Skips pings.
@@ -82,7 +82,7 @@ impl DeflateSocket {
         (first & 0x0f, payload)
     }
 
-    fn json(&mut self) -> Value {
+    fn read_json(&mut self) -> Value {
         serde_json::from_slice(&self.receive().1).unwrap()
     }
 
@@ -105,13 +105,13 @@ impl DeflateSocket {
 fn read_ahead(http: &mut Http) {
     let bytes = http.read_to_end();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    *http = Http::to(listener.local_addr().unwrap());
+    *http = Http::connect_to(listener.local_addr().unwrap());
     let (mut peer, _) = listener.accept().unwrap();
     std::thread::spawn(move || peer.write_all(&bytes));
 }
 
 /// Returns the payload of a compressed message.
-fn deflated(text: &[u8]) -> Vec<u8> {
+fn deflate_payload(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 * text.len() + 100);
     Compress::new(Compression::default(), false).compress_vec(text, &mut out, FlushCompress::Sync).unwrap();
     out.truncate(out.len() - 4);
@@ -119,14 +119,14 @@ fn deflated(text: &[u8]) -> Vec<u8> {
 }
 
 /// Returns an event with `len` bytes of data that compress to about half their size.
-fn noisy(seq: u64, len: usize) -> EventBuilder {
+fn half_compressible_event(seq: u64, len: usize) -> EventBuilder {
     let words = (0..len as u64 / 16).map(|word| (word ^ seq << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let text: String = words.map(|word| format!("{:016x}", (word ^ word >> 29).wrapping_mul(word | 1))).collect();
     event("s", seq).data(&format!(r#"{{"text":"{text}"}}"#))
 }
 
 /// Returns the events of the trace of real sessions, with the sessions interleaved.
-fn trace() -> Vec<String> {
+fn trace_events() -> Vec<String> {
     let text = require::data("traces/metadata.jsonl");
     let mut counts = std::collections::HashMap::<String, usize>::new();
     let mut rank = |line: &str| {
@@ -140,15 +140,16 @@ fn trace() -> Vec<String> {
 
 #[test]
 fn only_clients_that_offer_compression_get_it_and_only_when_it_is_on() {
-    let (off, on) = (Relay::plain(), relay(|_| {}));
+    let (off, on) = (Relay::start_default(), start_relay(|_| {}));
     let live = [event("s", 1).build()];
     for (relay, coding, offer) in
         [(&off, "gzip", OFFER), (&on, "gzip;q=0, br", "permessage-deflate; server_max_window_bits=9")]
     {
-        let (mut stream, head) = Sse::send(relay, &request("GET", "/stream", &[("Accept-Encoding", coding)], b""));
-        assert_eq!(head.field("content-encoding"), None);
+        let (mut stream, head) =
+            Sse::open_with_request(relay, &request("GET", "/stream", &[("Accept-Encoding", coding)], b""));
+        assert_eq!(head.header("content-encoding"), None);
         let mut socket = Ws::connect_with(relay, &[("Sec-WebSocket-Extensions", offer)]);
-        socket.frame(true, COMPRESSED | opcode::TEXT, &deflated(HELLO.as_bytes()));
+        socket.send_frame(true, COMPRESSED | opcode::TEXT, &deflate_payload(HELLO.as_bytes()));
         socket.expect_close(1002);
         relay.publish(&live);
         stream.expect(&live);
@@ -158,15 +159,15 @@ fn only_clients_that_offer_compression_get_it_and_only_when_it_is_on() {
 #[test]
 #[ignore = "needs unpublished test data"]
 fn real_events_published_singly_shrink_to_a_fifth_with_one_compressor_per_framing() {
-    let events = trace();
-    let relay = relay(|_| {});
+    let events = trace_events();
+    let relay = start_relay(|_| {});
     let mut streams: Vec<_> = (0..2).map(|_| GzipStream::open(Http::connect(&relay), "/stream")).collect();
     let mut sockets: Vec<_> =
-        (0..2).map(|_| DeflateSocket::hello(&relay, Http::connect(&relay), OFFER).subscribe("")).collect();
+        (0..2).map(|_| DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER).subscribe("")).collect();
     let mut publisher = Http::connect(&relay);
     for event in events[..1500].chunks(1) {
         publisher.send(request("POST", "/events", &[("Content-Type", "application/json")], event[0].as_bytes()));
-        assert_eq!(publisher.response().status, 202);
+        assert_eq!(publisher.read_response().status, 202);
         streams.iter_mut().for_each(|stream| stream.expect(event));
         sockets.iter_mut().for_each(|socket| socket.expect(event));
     }
@@ -196,20 +197,25 @@ fn short_writes_long_events_replays_and_shutdown_lose_nothing_over_tls() {
 
 fn check_short_writes(tls: bool) {
     for mode in ["on", "off"] {
-        let mut relay = relay(|options| {
+        let mut relay = start_relay(|options| {
             options.env("AEP_IO_URING", mode);
             if tls {
                 options.tls(Certificate::shared());
             }
         });
         let len = |seq| if seq % 10 == 0 { 150_000 } else { 3000 };
-        let events: Vec<String> = (1..=60).map(|seq| noisy(seq, len(seq)).build()).collect();
-        let mut streams = [Http::connect, Http::connect_narrow].map(|to| GzipStream::open(to(&relay), "/stream"));
+        let events: Vec<String> = (1..=60).map(|seq| half_compressible_event(seq, len(seq)).build()).collect();
+        let mut streams =
+            [Http::connect, Http::connect_with_small_buffer].map(|to| GzipStream::open(to(&relay), "/stream"));
         let mut sockets = [
-            DeflateSocket::hello(&relay, Http::connect(&relay), OFFER).subscribe(""),
-            DeflateSocket::hello(&relay, Http::connect_narrow(&relay), OFFER).subscribe(""),
-            DeflateSocket::hello(&relay, Http::connect(&relay), "permessage-deflate; server_no_context_takeover")
-                .subscribe(""),
+            DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER).subscribe(""),
+            DeflateSocket::open_with_hello(&relay, Http::connect_with_small_buffer(&relay), OFFER).subscribe(""),
+            DeflateSocket::open_with_hello(
+                &relay,
+                Http::connect(&relay),
+                "permessage-deflate; server_no_context_takeover",
+            )
+            .subscribe(""),
         ];
         for batch in events[..50].chunks(5) {
             relay.publish(batch);
@@ -222,7 +228,7 @@ fn check_short_writes(tls: bool) {
 
         let mut resumed_stream = GzipStream::open(Http::connect(&relay), "/stream?from=all");
         let mut resumed_socket =
-            DeflateSocket::hello(&relay, Http::connect(&relay), OFFER).subscribe(r#","from":"all""#);
+            DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER).subscribe(r#","from":"all""#);
         resumed_stream.expect(&events[..50]);
         resumed_socket.expect(&events[..50]);
         assert!(3 * resumed_stream.wire_bytes < 2 * resumed_stream.plain_bytes, "a replay is compressed");
@@ -234,10 +240,10 @@ fn check_short_writes(tls: bool) {
         sockets.iter_mut().chain([&mut resumed_socket]).for_each(|socket| socket.expect(&events[50..]));
         relay.signal("TERM");
         for stream in streams.iter_mut().chain([&mut resumed_stream]) {
-            assert_eq!(stream.event(), None, "io_uring {mode}, TLS {tls}");
+            assert_eq!(stream.next_event(), None, "io_uring {mode}, TLS {tls}");
         }
         for socket in sockets.iter_mut().chain([&mut resumed_socket]) {
-            assert_eq!(socket.json()["type"], "closing");
+            assert_eq!(socket.read_json()["type"], "closing");
             socket.expect_close(1001);
         }
         assert!(relay.exit_status().success());
@@ -247,15 +253,16 @@ fn check_short_writes(tls: bool) {
 #[test]
 fn stalled_cursor_consumers_catch_up_with_short_and_long_events_of_many_cores() {
     const SESSIONS: u64 = 12;
-    let relay = relay(|options| _ = options.env("AEP_CORES", 8).env("AEP_MAX_BODY", "256KiB"));
-    let mut stream = GzipStream::open(Http::connect_narrow(&relay), "/stream?cursor=now");
-    let mut socket = DeflateSocket::hello(&relay, Http::connect_narrow(&relay), OFFER).subscribe(r#","cursor":"now""#);
+    let relay = start_relay(|options| _ = options.env("AEP_CORES", 8).env("AEP_MAX_BODY", "256KiB"));
+    let mut stream = GzipStream::open(Http::connect_with_small_buffer(&relay), "/stream?cursor=now");
+    let mut socket = DeflateSocket::open_with_hello(&relay, Http::connect_with_small_buffer(&relay), OFFER)
+        .subscribe(r#","cursor":"now""#);
     let (mut sent, mut sent_behind) = (Vec::new(), 0);
     while sent_behind < 60 {
         let seq = sent.len() as u64;
         assert!(seq < 2000, "the consumers do not fall behind");
         let len = if seq % 5 < 2 { 100_000 } else { 500 };
-        sent.push(noisy(seq, len).text("session", &format!("s{}", seq % SESSIONS)).build());
+        sent.push(half_compressible_event(seq, len).string_field("session", &format!("s{}", seq % SESSIONS)).build());
         relay.publish(&sent[seq as usize..]);
         sent_behind += u64::from(relay.metric("replays", "") >= 2);
     }
@@ -269,7 +276,7 @@ fn stalled_cursor_consumers_catch_up_with_short_and_long_events_of_many_cores() 
             *expected += SESSIONS;
         }
     };
-    check(&mut || stream.event().unwrap());
+    check(&mut || stream.next_event().unwrap());
     check(&mut || {
         let mut messages = std::iter::repeat_with(|| String::from_utf8(socket.receive().1).unwrap());
         messages.find(|message| !message.starts_with(r#"{"type":"cursor""#)).unwrap()
@@ -278,26 +285,26 @@ fn stalled_cursor_consumers_catch_up_with_short_and_long_events_of_many_cores() 
 }
 
 #[test]
-fn a_slow_consumer_that_is_cut_gets_whole_events_a_valid_end_and_its_true_position() {
+fn disconnected_slow_consumer_gets_whole_events_a_valid_end_and_its_position() {
     for is_websocket in [false, true] {
-        let relay = relay(|options| {
+        let relay = start_relay(|options| {
             options.env("AEP_MAX_BODY", "64KiB").env("AEP_QUEUE_BYTES", "1MiB");
         });
-        let narrow = Http::connect_narrow(&relay);
+        let narrow = Http::connect_with_small_buffer(&relay);
         let (mut stream, mut socket) = (None, None);
         if is_websocket {
-            socket = Some(DeflateSocket::hello(&relay, narrow, OFFER).subscribe(""));
+            socket = Some(DeflateSocket::open_with_hello(&relay, narrow, OFFER).subscribe(""));
         } else {
             stream = Some(GzipStream::open(narrow, "/stream"));
         }
         let mut events = Vec::new();
         while relay.metric("slow_consumers", "") == 0 {
-            events.push(noisy(events.len() as u64 + 1, 50_000).severity("warning").build());
+            events.push(half_compressible_event(events.len() as u64 + 1, 50_000).severity("warning").build());
             relay.publish(&events[events.len() - 1..]);
         }
         let connections = stream.iter_mut().map(|stream| &mut stream.http);
         connections.chain(socket.iter_mut().map(|socket| &mut socket.http)).for_each(read_ahead);
-        let mut received: Vec<String> = std::iter::from_fn(|| stream.as_mut()?.event()).collect();
+        let mut received: Vec<String> = std::iter::from_fn(|| stream.as_mut()?.next_event()).collect();
         if let Some(socket) = &mut socket {
             let closing = loop {
                 let message = String::from_utf8(socket.receive().1).unwrap();
@@ -315,16 +322,16 @@ fn a_slow_consumer_that_is_cut_gets_whole_events_a_valid_end_and_its_true_positi
 
 #[test]
 fn consumers_with_other_ceilings_get_their_own_events_when_compressors_run_out() {
-    let relay = relay(|options| {
+    let relay = start_relay(|options| {
         options.env("AEP_COMPRESSORS", 1).env("AEP_HEARTBEAT", 1);
     });
     let targets = ["/stream", "/stream?capture=metadata", "/stream?capture=none"];
     let mut pairs = targets.map(|target| (GzipStream::open(Http::connect(&relay), target), Sse::open(&relay, target)));
     for seq in 1..=20 {
-        relay.publish(&[noisy(seq, 500).capture("full").build()]);
+        relay.publish(&[half_compressible_event(seq, 500).capture("full").build()]);
         for (compressed, plain) in &mut pairs {
             let event =
-                std::iter::repeat_with(|| plain.message()).find(|message| !matches!(message, Message::Comment(_)));
+                std::iter::repeat_with(|| plain.next_message()).find(|message| !matches!(message, Message::Comment(_)));
             compressed.expect(&[event.unwrap().data().to_owned()]);
             if seq == 10 {
                 assert_eq!(compressed.next().as_deref(), Some(": ping\n\n"));
@@ -345,7 +352,7 @@ fn consumers_with_different_grants_never_share_a_compressor() {
         format!("[[auth.token]]\nname = '{name}'\nfile = '{}'\n{grants}\n", file.display())
     });
     std::fs::write(directory.join("config.toml"), config.concat()).unwrap();
-    let relay = relay(|options| {
+    let relay = start_relay(|options| {
         options.token("secret").env("AEP_CONFIG", directory.join("config.toml").display());
     });
     let open = |name| GzipStream::open(Http::connect(&relay), &format!("/stream?access_token={}", token(name)));
@@ -364,7 +371,7 @@ fn consumers_with_different_grants_never_share_a_compressor() {
 
 #[test]
 fn an_http_1_0_stream_is_one_gzip_member_without_chunks() {
-    let relay = relay(|_| {});
+    let relay = start_relay(|_| {});
     relay.publish(&(1..=100).map(|seq| event("s", seq).build()).collect::<Vec<_>>());
     let get = |headers| Http::exchange(&relay, format!("GET /stream?from=all&live=0 HTTP/1.0\r\n{headers}\r\n")).1.body;
     let (plain, compressed) = (get(""), get("Accept-Encoding: gzip\r\n"));
@@ -385,17 +392,21 @@ fn questions_are_compressed_and_the_connection_serves_the_next_requests() {
 
 /// Checks a route that lists 200 questions in the member `list`.
 fn expect_compressed_pages(target: &str, list: &str) {
-    let relay = relay(|_| {});
-    relay.publish(&(1..=200).map(|seq| noisy(seq, 2000).kind("attention.requested").build()).collect::<Vec<_>>());
+    let relay = start_relay(|_| {});
+    relay.publish(
+        &(1..=200)
+            .map(|seq| half_compressible_event(seq, 2000).kind("attention.requested").build())
+            .collect::<Vec<_>>(),
+    );
     let plain = relay.get(target);
-    assert_eq!((plain.field("content-encoding"), plain.json()[list].as_array().unwrap().len()), (None, 200));
+    assert_eq!((plain.header("content-encoding"), plain.json()[list].as_array().unwrap().len()), (None, 200));
     let mut http = Http::connect(&relay);
     let (compressed, uncompressed) = (request("GET", target, &[GZIP], b""), request("GET", target, &[], b""));
     let old = format!("GET {target} HTTP/1.0\r\nConnection: keep-alive\r\nAccept-Encoding: gzip\r\n\r\n");
     http.send([&compressed[..], &compressed, &uncompressed, old.as_bytes()].concat());
     for is_compressed in [true, true, false, true] {
-        let response = http.response();
-        assert_eq!(response.field("content-encoding"), is_compressed.then_some("gzip"));
+        let response = http.read_response();
+        assert_eq!(response.header("content-encoding"), is_compressed.then_some("gzip"));
         let mut body = response.body;
         if is_compressed {
             assert!(3 * body.len() < 2 * plain.body.len());
@@ -409,7 +420,7 @@ fn expect_compressed_pages(target: &str, list: &str) {
 
 #[test]
 fn cursor_streams_are_compressed_and_delayed_events_arrive_in_order() {
-    let relay = relay(|options| {
+    let relay = start_relay(|options| {
         options.env("AEP_WRITE_DELAY", "20ms");
     });
     let events: Vec<String> = (1..=120).map(|seq| event("s", seq).build()).collect();
@@ -428,8 +439,8 @@ fn cursor_streams_are_compressed_and_delayed_events_arrive_in_order() {
 
 #[test]
 fn the_streams_of_a_session_share_a_compressor() {
-    let directory = crate::support::scratch("compressed");
-    let relay = relay(|options| {
+    let directory = crate::support::scratch_path("compressed");
+    let relay = start_relay(|options| {
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
     });
     let post = |id: &str, kind: &str, payload: &str| {
@@ -443,7 +454,8 @@ fn the_streams_of_a_session_share_a_compressor() {
     for task in 0..30 {
         post(&format!("t{task}"), "task.submitted", "{}");
         for stream in &mut streams {
-            let submitted = std::iter::from_fn(|| stream.event()).find(|event| event.contains(r#""task.submitted""#));
+            let submitted =
+                std::iter::from_fn(|| stream.next_event()).find(|event| event.contains(r#""task.submitted""#));
             assert!(submitted.unwrap().contains(&format!(r#""id":"t{task}""#)));
         }
     }
@@ -456,24 +468,30 @@ fn the_streams_of_a_session_share_a_compressor() {
 #[test]
 fn compressed_messages_are_accepted_up_to_the_limit_on_their_inflated_size() {
     const LIMIT: usize = 600_000;
-    let relay = relay(|options| {
+    let relay = start_relay(|options| {
         options.env("AEP_MAX_BODY", LIMIT).env("AEP_QUEUE_BYTES", "16MiB");
     });
     let sized = |seq, len: usize| {
-        let event = event("s", seq).text("pad", "").build();
+        let event = event("s", seq).string_field("pad", "").build();
         event.replace(
             r#""pad":"""#,
             &format!(r#""pad":"{}""#, "é".repeat((len - event.len()) / 2) + ["", "x"][(len - event.len()) % 2]),
         )
     };
     let mut consumer = Sse::open(&relay, "/stream");
-    let mut socket = DeflateSocket::hello(&relay, Http::connect(&relay), OFFER);
+    let mut socket = DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER);
     // Several in one read, one in fragments around a control frame, one byte by byte, and an uncompressed one.
-    let events =
-        [sized(1, LIMIT), sized(2, LIMIT), sized(3, 1000), noisy(4, 90_000).build(), sized(5, 900), sized(6, 900)];
-    let frame = |event: &String| frame_bytes(true, COMPRESSED | opcode::TEXT, &deflated(event.as_bytes()));
+    let events = [
+        sized(1, LIMIT),
+        sized(2, LIMIT),
+        sized(3, 1000),
+        half_compressible_event(4, 90_000).build(),
+        sized(5, 900),
+        sized(6, 900),
+    ];
+    let frame = |event: &String| frame_bytes(true, COMPRESSED | opcode::TEXT, &deflate_payload(event.as_bytes()));
     socket.http.send(events[..3].iter().flat_map(frame).collect::<Vec<u8>>());
-    let payload = deflated(events[3].as_bytes());
+    let payload = deflate_payload(events[3].as_bytes());
     socket.http.send(frame_bytes(false, COMPRESSED | opcode::TEXT, &payload[..1001]));
     socket.http.send(frame_bytes(true, opcode::PONG, b"between"));
     socket.http.send(frame_bytes(false, opcode::CONTINUATION, &payload[1001..]));
@@ -486,18 +504,18 @@ fn compressed_messages_are_accepted_up_to_the_limit_on_their_inflated_size() {
 
     let mut socket = DeflateSocket::open(&relay, Http::connect(&relay), OFFER);
     socket.send(&" ".repeat(100_000));
-    assert_eq!(socket.json()["code"], "invalid-hello");
+    assert_eq!(socket.read_json()["code"], "invalid-hello");
     socket.expect_close(1008);
 
     let unfinished = frame_bytes(false, COMPRESSED | opcode::TEXT, b"");
     for (bytes, code) in [
         (frame_bytes(true, COMPRESSED | opcode::TEXT, b"\xff\xff\xff"), 1007),
-        (frame_bytes(true, COMPRESSED | opcode::TEXT, &deflated(b"\"\xff\"")), 1007),
-        (frame_bytes(true, COMPRESSED | opcode::BINARY, &deflated(b"{}")), 1003),
+        (frame_bytes(true, COMPRESSED | opcode::TEXT, &deflate_payload(b"\"\xff\"")), 1007),
+        (frame_bytes(true, COMPRESSED | opcode::BINARY, &deflate_payload(b"{}")), 1003),
         (frame_bytes(true, COMPRESSED | opcode::PING, b""), 1002),
         ([unfinished, frame_bytes(true, COMPRESSED | opcode::CONTINUATION, b"")].concat(), 1002),
     ] {
-        let mut socket = DeflateSocket::hello(&relay, Http::connect(&relay), OFFER);
+        let mut socket = DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER);
         socket.http.send(bytes);
         socket.expect_close(code);
     }
@@ -505,10 +523,10 @@ fn compressed_messages_are_accepted_up_to_the_limit_on_their_inflated_size() {
 
 #[test]
 fn pongs_between_compressed_events_never_stop_the_input() {
-    let relay = relay(|_| {});
-    let mut socket = DeflateSocket::hello(&relay, Http::connect(&relay), OFFER).subscribe("");
+    let relay = start_relay(|_| {});
+    let mut socket = DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER).subscribe("");
     for seq in 1..=12 {
-        let event = [event("s", seq).text("pad", &"x".repeat(50_000)).build()];
+        let event = [event("s", seq).string_field("pad", &"x".repeat(50_000)).build()];
         relay.publish(&event);
         socket.http.send(frame_bytes(true, opcode::PING, &[b'p'; 125]).repeat(100));
         let mut kinds: Vec<u8> = (0..101).map(|_| socket.receive().0).collect();
@@ -520,15 +538,15 @@ fn pongs_between_compressed_events_never_stop_the_input() {
 #[test]
 #[ignore = "slow"]
 fn memory_does_not_grow_with_the_number_of_gzip_streams_that_have_ended() {
-    let relay = relay(|options| {
+    let relay = start_relay(|options| {
         options.env("AEP_MEMORY", "256MiB");
     });
     let mut open = std::collections::VecDeque::new();
     for number in 0..3000 {
         let session = format!("s{number}");
         let filter = format!(r#"{{"session":"{session}"}}"#);
-        let mut stream = GzipStream::open(Http::connect(&relay), &query("/stream", &[("filter", &filter)]));
-        let events = numbered(&session, 0..3);
+        let mut stream = GzipStream::open(Http::connect(&relay), &path_with_query("/stream", &[("filter", &filter)]));
+        let events = numbered_events(&session, 0..3);
         relay.publish(&events);
         stream.expect(&events);
         open.push_back(stream);
@@ -536,19 +554,19 @@ fn memory_does_not_grow_with_the_number_of_gzip_streams_that_have_ended() {
             open.pop_front();
         }
     }
-    assert!(relay.resident_most_kib() < 80 << 10, "{} KiB", relay.resident_most_kib());
+    assert!(relay.peak_resident_kib() < 80 << 10, "{} KiB", relay.peak_resident_kib());
 }
 
 #[test]
 fn compressed_connections_keep_working_after_they_move_to_another_core() {
-    let relay = relay(|options| _ = options.env("AEP_CORES", 4));
+    let relay = start_relay(|options| _ = options.env("AEP_CORES", 4));
     for session in (0..12).map(|index| format!("session-{index}")) {
         let filter = format!(r#"{{"session":"{session}"}}"#);
-        let mut stream = GzipStream::open(Http::connect(&relay), &query("/stream", &[("filter", &filter)]));
-        let mut consumer =
-            DeflateSocket::hello(&relay, Http::connect(&relay), OFFER).subscribe(&format!(r#","filter":{filter}"#));
-        let mut emitter = DeflateSocket::hello(&relay, Http::connect(&relay), OFFER);
-        let events = numbered(&session, 1..=5);
+        let mut stream = GzipStream::open(Http::connect(&relay), &path_with_query("/stream", &[("filter", &filter)]));
+        let mut consumer = DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER)
+            .subscribe(&format!(r#","filter":{filter}"#));
+        let mut emitter = DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER);
+        let events = numbered_events(&session, 1..=5);
         events.iter().for_each(|event| emitter.send(event));
         stream.expect(&events);
         events.iter().for_each(|event| assert_eq!(consumer.receive().1, event.as_bytes()));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 /// Reads a file of the conformance data.
 #[track_caller]
-fn data(name: &str) -> String {
+fn read_conformance_file(name: &str) -> String {
     require::data(&format!("aep/{name}"))
 }
 
@@ -22,7 +22,7 @@ fn is_command(event: &str) -> bool {
     ["control.attention.respond", "control.cancel", "control.pause", "control.resume"].contains(&kind)
 }
 
-fn guarded() -> Relay {
+fn start_with_token() -> Relay {
     Relay::start(|options| {
         options.env("AEP_VALIDATE", "strict");
         options.token("sesame");
@@ -30,9 +30,9 @@ fn guarded() -> Relay {
 }
 
 /// A connection that publishes and takes every command of the registry.
-fn party(relay: &Relay) -> Ws {
+fn connect_agent(relay: &Relay) -> Ws {
     let accepts = r#"["control.attention.respond","control.cancel","control.pause","control.resume"]"#;
-    Ws::hello_with(relay, "both", "conformance", &format!(r#"{{"control":{{"accepts":{accepts}}}}}"#))
+    Ws::connect_with_capabilities(relay, "both", "conformance", &format!(r#"{{"control":{{"accepts":{accepts}}}}}"#))
 }
 
 fn sorted(mut lines: Vec<String>) -> Vec<String> {
@@ -43,52 +43,56 @@ fn sorted(mut lines: Vec<String>) -> Vec<String> {
 #[test]
 #[ignore = "needs test data"]
 fn golden_events_pass_byte_for_byte() {
-    let golden = data("golden.jsonl");
+    let golden = read_conformance_file("golden.jsonl");
     let lines: Vec<&str> = golden.lines().filter(|line| !line.is_empty()).collect();
     assert!(lines.len() > 50);
     for by_post in [true, false] {
-        let relay = guarded();
+        let relay = start_with_token();
         let mut stream = Sse::open(&relay, "/stream");
-        let mut observer = Ws::consumer(&relay, "{}");
-        let mut party = party(&relay);
+        let mut observer = Ws::connect_consumer(&relay, "{}");
+        let mut party = connect_agent(&relay);
         let sent: Vec<&str> = lines.iter().copied().filter(|line| !by_post || !is_command(line)).collect();
         for line in &sent {
             if by_post {
                 relay.post(line).expect(202, r#"{"accepted":1}"#);
             } else {
-                party.text(line);
+                party.send_text(line);
             }
         }
         let owned = |lines: &[&str]| sorted(lines.iter().map(|line| (*line).to_owned()).collect());
-        assert_eq!(sorted(sent.iter().map(|_| stream.event()).collect()), owned(&sent), "on a stream");
-        assert_eq!(sorted(sent.iter().map(|_| observer.message()).collect()), owned(&sent), "on a WebSocket");
+        assert_eq!(sorted(sent.iter().map(|_| stream.next_event()).collect()), owned(&sent), "on a stream");
+        assert_eq!(sorted(sent.iter().map(|_| observer.read_text()).collect()), owned(&sent), "on a WebSocket");
         let commands: Vec<&str> = sent.iter().copied().filter(|line| is_command(line)).collect();
         for command in commands {
-            assert_eq!(party.message(), command, "the claimant gets the command");
+            assert_eq!(party.read_text(), command, "the claimant gets the command");
         }
-        party.sync();
+        party.sync_with_ping();
         let kept: Vec<&str> = sent.iter().copied().filter(|line| !line.contains(r#""type":"agent."#)).collect();
         let replayed: Vec<String> = Sse::replay(&relay, &[]).iter().map(|message| message.data().to_owned()).collect();
-        assert_eq!(sorted(replayed), sorted([old_sessions::preloaded(), owned(&kept)].concat()), "in a replay");
+        assert_eq!(
+            sorted(replayed),
+            sorted([preloaded_history::preloaded_events(), owned(&kept)].concat()),
+            "in a replay"
+        );
     }
 }
 
 #[test]
 #[ignore = "needs test data"]
 fn golden_events_pass_as_one_batch() {
-    let golden = data("golden.jsonl");
-    let relay = Relay::strict();
+    let golden = read_conformance_file("golden.jsonl");
+    let relay = Relay::start_strict();
     let lines: Vec<&str> = golden.lines().filter(|line| !line.is_empty() && !is_command(line)).collect();
     relay.publish(&lines);
-    relay.post_lines(&golden).expect_refusal(403, "control-requires-duplex");
+    relay.post_lines(&golden).expect_error(403, "control-requires-duplex");
 }
 
 #[test]
 #[ignore = "needs test data"]
-fn envelopes_that_break_a_rule_are_refused_and_payloads_are_not_read() {
-    let text = data("invalid.json");
-    let relay = Relay::strict();
-    let mut socket = Ws::hello(&relay, "both", "conformance");
+fn invalid_envelopes_are_rejected_and_payloads_are_not_validated() {
+    let text = read_conformance_file("invalid.json");
+    let relay = Relay::start_strict();
+    let mut socket = Ws::connect_as(&relay, "both", "conformance");
     for case in cases(&serde_json::from_str(&text).unwrap(), "cases") {
         let (Some(rule), false) = (case["rule"].as_str(), case["event"].is_null()) else { continue };
         let event = case["event"].to_string();
@@ -97,10 +101,10 @@ fn envelopes_that_break_a_rule_are_refused_and_payloads_are_not_read() {
         let response = relay.post(&event);
         if of_the_envelope {
             assert_eq!(response.status, 400, "{}", case["name"]);
-            response.expect_refusal(400, "invalid-event");
+            response.expect_error(400, "invalid-event");
             // A `type` without a dot makes it a frame on a WebSocket, and an unknown frame is ignored.
             if case["event"]["type"].as_str().is_some_and(|kind| kind.contains('.')) {
-                socket.text(&event);
+                socket.send_text(&event);
                 socket.expect_error("invalid-event");
             }
         } else {
@@ -110,11 +114,11 @@ fn envelopes_that_break_a_rule_are_refused_and_payloads_are_not_read() {
 }
 
 /// The event with whatever an envelope needs beyond what the case says.
-fn completed(event: &Value) -> String {
+fn complete_envelope(event: &Value) -> String {
     let kind = event["type"].as_str().unwrap();
     let mut builder = agent_event(kind);
     if !kind.starts_with("agent.") {
-        builder = builder.text("session", "s0").field("seq", "0");
+        builder = builder.string_field("session", "s0").field("seq", "0");
     }
     for (name, value) in event.as_object().unwrap() {
         builder = builder.field(name, &value.to_string());
@@ -124,53 +128,53 @@ fn completed(event: &Value) -> String {
 
 #[test]
 #[ignore = "needs test data"]
-fn filters_match_as_listed() {
-    let text = data("attr-match.json");
+fn filters_match_as_in_the_conformance_cases() {
+    let text = read_conformance_file("attr-match.json");
     let file: Value = serde_json::from_str(&text).unwrap();
     for case in cases(&file, "match") {
-        let relay = Relay::strict();
+        let relay = Relay::start_strict();
         let filter = case["filter"].to_string();
-        let mut socket = Ws::hello(&relay, "consumer", "conformance");
+        let mut socket = Ws::connect_as(&relay, "consumer", "conformance");
         socket.subscribe("case", &format!(r#""filter":{filter}"#));
         socket.subscribe("marker", r#""filter":{"id":"marker"}"#);
-        let event = completed(&case["event"]);
+        let event = complete_envelope(&case["event"]);
         let session: Value = serde_json::from_str(&event).unwrap();
         let session = session["session"].as_str().unwrap_or("elsewhere").to_owned();
         relay.publish(&[&event]);
         let marker = crate::support::event(&session, 9).id("marker").build();
         if case["match"] == true {
-            assert_eq!(socket.message(), event, "{}", case["name"]);
+            assert_eq!(socket.read_text(), event, "{}", case["name"]);
         }
         relay.publish(&[&marker]);
-        assert_eq!(socket.message(), marker, "{}", case["name"]);
+        assert_eq!(socket.read_text(), marker, "{}", case["name"]);
     }
-    let relay = Relay::strict();
+    let relay = Relay::start_strict();
     for case in cases(&file, "invalid") {
-        let target = query("/stream", &[("filter", &case["filter"].to_string())]);
-        relay.get(&target).expect_refusal(400, "invalid-filter");
+        let target = path_with_query("/stream", &[("filter", &case["filter"].to_string())]);
+        relay.get(&target).expect_error(400, "invalid-filter");
     }
 }
 
 #[test]
 #[ignore = "needs test data"]
-fn events_are_lowered_as_listed() {
-    let text = data("downlevel.json");
+fn events_are_lowered_as_in_the_conformance_cases() {
+    let text = read_conformance_file("downlevel.json");
     for case in cases(&serde_json::from_str(&text).unwrap(), "cases") {
-        let relay = guarded();
+        let relay = start_with_token();
         let event = case["event"].to_string();
         let id = &case["event"]["id"];
         let ceiling = case["ceiling"].as_str().unwrap();
         let filter = json!({ "id": id }).to_string();
         let mut stream = Sse::subscribe(&relay, &[("filter", &filter), ("capture", ceiling)]);
         if is_command(&event) {
-            let mut party = party(&relay);
-            party.text(crate::support::event(case["event"]["session"].as_str().unwrap(), 0).build());
-            party.text(&event);
-            assert_eq!(party.message(), event);
+            let mut party = connect_agent(&relay);
+            party.send_text(crate::support::event(case["event"]["session"].as_str().unwrap(), 0).build());
+            party.send_text(&event);
+            assert_eq!(party.read_text(), event);
         } else {
             relay.post(&event).expect(202, r#"{"accepted":1}"#);
         }
-        let delivered: Value = serde_json::from_str(&stream.event()).unwrap();
+        let delivered: Value = serde_json::from_str(&stream.next_event()).unwrap();
         let mut expected = case["event"].clone();
         expected["capture"] = case["expect_capture"].clone();
         expected["data"] = case["expect_data"].clone();
@@ -182,11 +186,11 @@ fn events_are_lowered_as_listed() {
 }
 
 /// `path` (`a.b`, `a[].b`) as nested data around `leaf`, with a sibling `kept` on every level.
-fn nested(path: &str, leaf: Option<&str>) -> String {
+fn nested_json(path: &str, leaf: Option<&str>) -> String {
     let (first, rest) = path.split_once('.').map_or((path, None), |(first, rest)| (first, Some(rest)));
     match (first.strip_suffix("[]"), rest) {
-        (Some(name), Some(rest)) => format!(r#"{{"kept":1,"{name}":[{},{0}]}}"#, nested(rest, leaf)),
-        (None, Some(rest)) => format!(r#"{{"kept":1,"{first}":{}}}"#, nested(rest, leaf)),
+        (Some(name), Some(rest)) => format!(r#"{{"kept":1,"{name}":[{},{0}]}}"#, nested_json(rest, leaf)),
+        (None, Some(rest)) => format!(r#"{{"kept":1,"{first}":{}}}"#, nested_json(rest, leaf)),
         (_, None) => {
             leaf.map_or_else(|| r#"{"kept":1}"#.to_owned(), |leaf| format!(r#"{{"kept":1,"{first}":{leaf}}}"#))
         }
@@ -195,31 +199,33 @@ fn nested(path: &str, leaf: Option<&str>) -> String {
 
 #[test]
 #[ignore = "needs test data"]
-fn every_annotated_field_goes_under_a_metadata_ceiling() {
-    let text = data("capture-levels.json");
+fn metadata_ceiling_removes_every_annotated_field() {
+    let text = read_conformance_file("capture-levels.json");
     let file: Value = serde_json::from_str(&text).unwrap();
-    let relay = guarded();
-    let mut party = party(&relay);
-    party.text(event("s", 1).build());
+    let relay = start_with_token();
+    let mut party = connect_agent(&relay);
+    party.send_text(event("s", 1).build());
     let filter = r#"{"subject":"lowered"}"#;
     let mut stream = Sse::subscribe(&relay, &[("filter", filter), ("capture", "metadata")]);
     let mut checked = 0;
     for (kind, fields) in file["types"].as_object().unwrap() {
         for path in fields.as_object().unwrap().keys() {
             for leaf in ["\"secret\"", "{\"deep\":[\"secret\"]}", "0"] {
-                let base = agent_event(kind).text("subject", "lowered");
+                let base = agent_event(kind).string_field("subject", "lowered");
                 let base = match kind {
                     kind if kind.starts_with("agent.") => base,
-                    kind if is_command(&base.build()) || kind == "attention.routed" => base.text("session", "s"),
-                    _ => base.text("session", "s").field("seq", "2"),
+                    kind if is_command(&base.build()) || kind == "attention.routed" => {
+                        base.string_field("session", "s")
+                    }
+                    _ => base.string_field("session", "s").field("seq", "2"),
                 };
-                let sent = base.clone().capture("redacted").data(&nested(path, Some(leaf))).build();
-                party.text(&sent);
+                let sent = base.clone().capture("redacted").data(&nested_json(path, Some(leaf))).build();
+                party.send_text(&sent);
                 if is_command(&sent) {
-                    assert_eq!(party.message(), sent);
+                    assert_eq!(party.read_text(), sent);
                 }
-                let expected = base.capture("metadata").data(&nested(path, None)).build();
-                assert_eq!(stream.event(), expected, "{kind} {path}");
+                let expected = base.capture("metadata").data(&nested_json(path, None)).build();
+                assert_eq!(stream.next_event(), expected, "{kind} {path}");
                 checked += 1;
             }
         }

@@ -1,14 +1,14 @@
 //! The public conformance data on filters and capture ceilings, against the rules themselves (contract §5, §8).
 
-use aep_relay::relay::capture::{Below, Lowered, fields, lower, registered_types};
+use aep_relay::relay::capture::{FieldRewrite, Lowered, lower, registered_types, sensitive_fields};
 use aep_relay::relay::event::{Capture, Event, Fingerprinter, Parser};
-use aep_relay::relay::filter::{Filter, FilterFault};
+use aep_relay::relay::filter::{Filter, FilterError};
 use serde_json::{Map, Value, json};
 
 use crate::support::require;
 
 /// Parses a file of the conformance data.
-fn data(name: &str) -> Value {
+fn parse_conformance_file(name: &str) -> Value {
     serde_json::from_str(&require::data(&format!("aep/{name}"))).unwrap()
 }
 
@@ -22,7 +22,7 @@ fn with_event<R>(event: &Value, look: impl FnOnce(Event<'_>) -> R) -> R {
 }
 
 /// The cases describe events by the attributes that matter; the others are added, as the type's scope asks.
-fn completed(event: &Value) -> Value {
+fn complete_envelope(event: &Value) -> Value {
     let mut members = event.as_object().unwrap().clone();
     let agent_scoped = members["type"].as_str().unwrap().starts_with("agent.");
     let mut defaults = json!({
@@ -42,13 +42,13 @@ fn completed(event: &Value) -> Value {
 
 #[test]
 #[ignore = "needs test data"]
-fn the_table_of_annotations_is_the_public_one() {
-    let file = data("capture-levels.json");
+fn capture_annotations_match_the_conformance_data() {
+    let file = parse_conformance_file("capture-levels.json");
     let public = file["types"].as_object().unwrap();
     assert!(public.len() >= 44, "{} types", public.len());
     let ours: Map<String, Value> = registered_types()
         .map(|kind| {
-            let removed = fields(kind).unwrap().iter().filter(|field| field.below == Below::Removed);
+            let removed = sensitive_fields(kind).unwrap().iter().filter(|field| field.below == FieldRewrite::Removed);
             let levels: Map<String, Value> =
                 removed.map(|field| (field.path.to_owned(), field.minimum.as_str().into())).collect();
             (kind.to_owned(), levels.into())
@@ -59,8 +59,8 @@ fn the_table_of_annotations_is_the_public_one() {
 
 #[test]
 #[ignore = "needs test data"]
-fn down_levelling_follows_the_public_cases() {
-    let file = data("downlevel.json");
+fn capture_lowering_follows_the_conformance_cases() {
+    let file = parse_conformance_file("downlevel.json");
     let cases = file["cases"].as_array().unwrap();
     assert!(cases.len() >= 18, "{} cases", cases.len());
     for case in cases {
@@ -85,13 +85,13 @@ fn down_levelling_follows_the_public_cases() {
 #[test]
 #[ignore = "needs test data"]
 fn matching_follows_the_public_cases() {
-    let file = data("attr-match.json");
+    let file = parse_conformance_file("attr-match.json");
     let cases = file["match"].as_array().unwrap();
     assert!(cases.len() >= 14, "{} cases", cases.len());
     for case in cases {
         let name = case["name"].as_str().unwrap();
         let filter = Filter::parse(case["filter"].to_string().as_bytes(), 1024).unwrap();
-        let matched = with_event(&completed(&case["event"]), |event| filter.matches(&event));
+        let matched = with_event(&complete_envelope(&case["event"]), |event| filter.matches(&event));
         assert_eq!(matched, case["match"], "{name}");
     }
 }
@@ -99,11 +99,11 @@ fn matching_follows_the_public_cases() {
 #[test]
 #[ignore = "needs test data"]
 fn invalid_filters_of_the_public_cases_are_refused() {
-    let file = data("attr-match.json");
+    let file = parse_conformance_file("attr-match.json");
     let cases = file["invalid"].as_array().unwrap();
     assert!(cases.len() >= 10, "{} cases", cases.len());
     for case in cases {
         let refused = Filter::parse(case["filter"].to_string().as_bytes(), 1024);
-        assert!(matches!(refused, Err(FilterFault::Invalid(_))), "{}: {refused:?}", case["name"]);
+        assert!(matches!(refused, Err(FilterError::Invalid(_))), "{}: {refused:?}", case["name"]);
     }
 }

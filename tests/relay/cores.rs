@@ -9,7 +9,7 @@ use crate::support::*;
 use serde_json::{Value, json};
 
 #[track_caller]
-fn on_cores(cores: usize, configure: impl FnOnce(&mut Options)) -> Relay {
+fn start_with_cores(cores: usize, configure: impl FnOnce(&mut Options)) -> Relay {
     Relay::start(|options| {
         options.env("AEP_CORES", cores);
         configure(options);
@@ -36,12 +36,12 @@ const EVENTS: u64 = 400;
 const CONSUMERS: u64 = 50;
 
 /// The sessions of the load; each has one publisher, so that their events arrive in the order of their numbers.
-fn session(index: u64) -> String {
+fn session_name(index: u64) -> String {
     format!("session:{index}")
 }
 
 /// What one consumer has been promised: per session, the number that comes next.
-struct Promise {
+struct ExpectedEvents {
     next: BTreeMap<String, u64>,
     /// Sessions whose gap was announced, with the number they go on from.
     announced: HashMap<String, u64>,
@@ -50,10 +50,10 @@ struct Promise {
     shared: bool,
 }
 
-impl Promise {
-    fn of(sessions: impl Iterator<Item = u64>) -> Self {
+impl ExpectedEvents {
+    fn for_sessions(sessions: impl Iterator<Item = u64>) -> Self {
         Self {
-            next: sessions.map(|index| (session(index), 1)).collect(),
+            next: sessions.map(|index| (session_name(index), 1)).collect(),
             announced: HashMap::new(),
             gaps: 0,
             shared: false,
@@ -61,7 +61,7 @@ impl Promise {
     }
 
     /// Resume positions: the last ones seen.
-    fn from(&self) -> String {
+    fn resume_positions(&self) -> String {
         let positions = self.next.iter().map(|(session, next)| json!({"session": session, "seq": next - 1}));
         Value::from_iter(positions).to_string()
     }
@@ -72,12 +72,12 @@ impl Promise {
         format!("{session}:0:{}", next - 1)
     }
 
-    fn is_kept(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.next.values().all(|next| *next > EVENTS)
     }
 
     #[track_caller]
-    fn event(&mut self, session: &str, seq: u64) {
+    fn on_event(&mut self, session: &str, seq: u64) {
         let next = self.next.get_mut(session).unwrap_or_else(|| panic!("{session} was not asked for"));
         let announced = self.announced.get(session).copied();
         let expected = announced.filter(|from| !self.shared || *from == seq).unwrap_or(*next);
@@ -89,7 +89,7 @@ impl Promise {
     }
 
     #[track_caller]
-    fn gap(&mut self, session: &str, earliest: u64) {
+    fn on_gap(&mut self, session: &str, earliest: u64) {
         let next = self.next[session];
         assert!(self.shared || earliest > next, "{session}: a gap up to {earliest} behind {}", next - 1);
         if earliest > next {
@@ -100,49 +100,49 @@ impl Promise {
 
     /// A message of a socket.
     #[track_caller]
-    fn message(&mut self, text: &str) {
+    fn on_websocket_message(&mut self, text: &str) {
         let value: Value = serde_json::from_str(text).expect("JSON");
         match value["type"].as_str() {
             Some("replay-exhausted") => {
                 let earliest = value["earliest"]["seq"].as_u64().expect("a position");
-                self.gap(value["session"].as_str().expect("a session"), earliest);
+                self.on_gap(value["session"].as_str().expect("a session"), earliest);
             }
             Some("subscribed") => {}
             _ => {
                 let seq = value["seq"].as_u64().unwrap_or_else(|| panic!("an event, not {text}"));
-                self.event(value["session"].as_str().expect("a session"), seq);
+                self.on_event(value["session"].as_str().expect("a session"), seq);
             }
         }
     }
 
     /// A message of a stream. Its id says the same as its data.
     #[track_caller]
-    fn streamed(&mut self, message: &Message) {
+    fn on_sse_message(&mut self, message: &Message) {
         match message {
             Message::Event { id, data, .. } => {
                 let value: Value = serde_json::from_str(data).expect("JSON");
                 let (session, seq) = (value["session"].as_str().unwrap(), value["seq"].as_u64().unwrap());
                 assert_eq!(id.as_deref(), Some(format!("{session}:0:{seq}").as_str()));
-                self.event(session, seq);
+                self.on_event(session, seq);
             }
             Message::Comment(text) if text == "ping" => {}
             Message::Comment(text) => {
                 let rest = text.strip_prefix("replay-exhausted ").unwrap_or_else(|| panic!("{text:?}"));
                 let (session, position) = rest.split_once(' ').expect("session and position");
                 let earliest = position.strip_prefix("0:").expect("epoch 0").parse().expect("a number");
-                self.gap(session, earliest);
+                self.on_gap(session, earliest);
             }
         }
     }
 }
 
 /// What the publishers have done so far.
-struct Progress {
+struct PublishProgress {
     published: AtomicU64,
     running: AtomicUsize,
 }
 
-impl Progress {
+impl PublishProgress {
     /// Waits until that many more events are out, or no more will come.
     fn wait_for(&self, more: u64) {
         let goal = self.published.load(Ordering::SeqCst) + more;
@@ -153,10 +153,10 @@ impl Progress {
 }
 
 /// Publishes its sessions' events in order: as single posts, as batches over several sessions, or by WebSocket.
-fn publisher(relay: &Relay, index: u64, of: u64, progress: &Progress) {
+fn run_publisher(relay: &Relay, index: u64, of: u64, progress: &PublishProgress) {
     let mut random = Random(1000 + index);
     let mut open: Vec<(u64, u64)> = (0..SESSIONS).filter(|session| session % of == index).map(|s| (s, 1)).collect();
-    let mut ws = (index % 3 == 2).then(|| Ws::hello(relay, "emitter", "coder"));
+    let mut ws = (index % 3 == 2).then(|| Ws::connect_as(relay, "emitter", "coder"));
     while !open.is_empty() {
         let mut batch = Vec::new();
         for _ in 0..=random.below(12) {
@@ -165,7 +165,7 @@ fn publisher(relay: &Relay, index: u64, of: u64, progress: &Progress) {
             }
             let at = random.below(open.len() as u64) as usize;
             let (index, seq) = &mut open[at];
-            batch.push(event(&session(*index), *seq).severity("notice").build());
+            batch.push(event(&session_name(*index), *seq).severity("notice").build());
             *seq += 1;
             if *seq > EVENTS {
                 open.remove(at);
@@ -174,9 +174,9 @@ fn publisher(relay: &Relay, index: u64, of: u64, progress: &Progress) {
         match &mut ws {
             Some(ws) => {
                 for event in &batch {
-                    ws.text(event);
+                    ws.send_text(event);
                 }
-                ws.sync();
+                ws.sync_with_ping();
             }
             None => relay.publish(&batch),
         }
@@ -186,32 +186,34 @@ fn publisher(relay: &Relay, index: u64, of: u64, progress: &Progress) {
 }
 
 /// Reads until its promise is kept, cutting its connection again and again. Answers how many gaps it was told of.
-fn consumer(relay: &Relay, index: u64, progress: &Progress) -> u64 {
+fn run_consumer(relay: &Relay, index: u64, progress: &PublishProgress) -> u64 {
     let mut random = Random(index);
     // One in five follows a single session and resumes by its last event id, as a browser does.
     let single = index.is_multiple_of(5);
     let mut promise = if single {
-        Promise::of(std::iter::once(index % SESSIONS))
+        ExpectedEvents::for_sessions(std::iter::once(index % SESSIONS))
     } else {
-        Promise::of((0..SESSIONS).filter(|session| index.is_multiple_of(2) || !(session + index).is_multiple_of(3)))
+        ExpectedEvents::for_sessions(
+            (0..SESSIONS).filter(|session| index.is_multiple_of(2) || !(session + index).is_multiple_of(3)),
+        )
     };
     let sessions: Vec<&String> = promise.next.keys().collect();
     let filter = json!({"session": sessions}).to_string();
     let halves = sessions.split_at(sessions.len() / 2);
     let halves = [json!({"session": halves.0}).to_string(), json!({"session": halves.1}).to_string()];
-    while !promise.is_kept() {
+    while !promise.is_complete() {
         let budget = 1 + random.below(if single { 60 } else { 500 });
-        let from = promise.from();
+        let from = promise.resume_positions();
         if single {
             let id = promise.last_event_id();
-            let target = query("/stream", &[("filter", &filter)]);
+            let target = path_with_query("/stream", &[("filter", &filter)]);
             let mut stream = Sse::open_with(relay, &target, &[("Last-Event-ID", &id)]);
-            read(&mut promise, budget, |promise| promise.streamed(&stream.message()));
+            read_up_to(&mut promise, budget, |promise| promise.on_sse_message(&stream.next_message()));
         } else if random.below(2) == 0 {
             let mut stream = Sse::subscribe(relay, &[("filter", &filter), ("from", &from)]);
-            read(&mut promise, budget, |promise| promise.streamed(&stream.message()));
+            read_up_to(&mut promise, budget, |promise| promise.on_sse_message(&stream.next_message()));
         } else {
-            let mut ws = Ws::hello(relay, "consumer", "watcher");
+            let mut ws = Ws::connect_as(relay, "consumer", "watcher");
             // One subscription, two that share the sessions, or two that both ask for some of them.
             let kind = random.below(3);
             let filters: &[&String] = match kind {
@@ -221,10 +223,10 @@ fn consumer(relay: &Relay, index: u64, progress: &Progress) -> u64 {
             };
             promise.shared = kind == 2;
             for (id, filter) in filters.iter().enumerate() {
-                let positions = positions_within(&from, filter);
-                ws.text(format!(r#"{{"type":"subscribe","id":"{id}","filter":{filter},"from":{positions}}}"#));
+                let positions = positions_matching_filter(&from, filter);
+                ws.send_text(format!(r#"{{"type":"subscribe","id":"{id}","filter":{filter},"from":{positions}}}"#));
             }
-            read(&mut promise, budget, |promise| promise.message(&ws.message()));
+            read_up_to(&mut promise, budget, |promise| promise.on_websocket_message(&ws.read_text()));
             if random.below(4) == 0 {
                 drop(ws);
             } else {
@@ -241,9 +243,9 @@ fn consumer(relay: &Relay, index: u64, progress: &Progress) -> u64 {
     promise.gaps
 }
 
-fn read(promise: &mut Promise, budget: u64, mut one: impl FnMut(&mut Promise)) {
+fn read_up_to(promise: &mut ExpectedEvents, budget: u64, mut one: impl FnMut(&mut ExpectedEvents)) {
     for _ in 0..budget {
-        if promise.is_kept() {
+        if promise.is_complete() {
             return;
         }
         one(promise);
@@ -251,7 +253,7 @@ fn read(promise: &mut Promise, budget: u64, mut one: impl FnMut(&mut Promise)) {
 }
 
 /// The positions of those sessions that the filter names.
-fn positions_within(from: &str, filter: &str) -> String {
+fn positions_matching_filter(from: &str, filter: &str) -> String {
     let (from, filter): (Vec<Value>, Value) =
         (serde_json::from_str(from).unwrap(), serde_json::from_str(filter).unwrap());
     let named = filter["session"].as_array().unwrap();
@@ -259,22 +261,22 @@ fn positions_within(from: &str, filter: &str) -> String {
 }
 
 /// Runs the load with that many events kept per session. Answers how many gaps were announced.
-fn under_load(cores: usize, buffer: u64) -> u64 {
+fn run_load(cores: usize, buffer: u64) -> u64 {
     const PUBLISHERS: u64 = 6;
-    let relay = on_cores(cores, |options| {
+    let relay = start_with_cores(cores, |options| {
         options.env("AEP_BUFFER", buffer);
     });
-    let progress = Progress { published: AtomicU64::new(0), running: AtomicUsize::new(PUBLISHERS as usize) };
+    let progress = PublishProgress { published: AtomicU64::new(0), running: AtomicUsize::new(PUBLISHERS as usize) };
     let gaps = thread::scope(|scope| {
         let consumers: Vec<_> = (0..CONSUMERS)
             .map(|index| {
                 let (relay, progress) = (&relay, &progress);
-                scope.spawn(move || consumer(relay, index, progress))
+                scope.spawn(move || run_consumer(relay, index, progress))
             })
             .collect();
         for index in 0..PUBLISHERS {
             let (relay, progress) = (&relay, &progress);
-            scope.spawn(move || publisher(relay, index, PUBLISHERS, progress));
+            scope.spawn(move || run_publisher(relay, index, PUBLISHERS, progress));
         }
         consumers.into_iter().map(|consumer| consumer.join().expect("a consumer's promise is kept")).sum()
     });
@@ -285,38 +287,38 @@ fn under_load(cores: usize, buffer: u64) -> u64 {
 
 #[test]
 #[ignore = "slow"]
-fn one_core_keeps_its_promise_under_load() {
-    assert_eq!(under_load(1, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
-    under_load(1, 20);
+fn one_core_delivers_in_order_or_reports_gaps_under_load() {
+    assert_eq!(run_load(1, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
+    run_load(1, 20);
 }
 
 #[test]
 #[ignore = "slow"]
-fn two_cores_keep_their_promise_under_load() {
-    assert_eq!(under_load(2, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
-    under_load(2, 20);
+fn two_cores_deliver_in_order_or_report_gaps_under_load() {
+    assert_eq!(run_load(2, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
+    run_load(2, 20);
 }
 
 #[test]
 #[ignore = "slow"]
-fn four_cores_keep_their_promise_under_load() {
-    assert_eq!(under_load(4, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
-    under_load(4, 20);
+fn four_cores_deliver_in_order_or_report_gaps_under_load() {
+    assert_eq!(run_load(4, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
+    run_load(4, 20);
 }
 
 // ── reads after writes ──
 
 #[test]
-fn what_was_accepted_is_seen_from_every_core() {
+fn accepted_events_are_visible_from_every_core() {
     for cores in [1, 4] {
-        let relay = on_cores(cores, |_| {});
-        let mut emitter = Ws::hello(&relay, "emitter", "coder");
+        let relay = start_with_cores(cores, |_| {});
+        let mut emitter = Ws::connect_as(&relay, "emitter", "coder");
         for round in 1..=20 {
             // One batch over sessions of all owners; and the last events by WebSocket, whose pong comes behind them.
             let batch: Vec<String> = (0..32).map(|index| event(&format!("s{index}"), round).build()).collect();
             relay.publish(&batch[..24]);
             for event in &batch[24..] {
-                emitter.text(event);
+                emitter.send_text(event);
             }
             // A read on each core: connections are spread over them.
             let expected: HashSet<String> = batch[..24].iter().cloned().collect();
@@ -333,34 +335,34 @@ fn what_was_accepted_is_seen_from_every_core() {
 
 /// The sessions held, by a replay of everything.
 #[track_caller]
-fn held(relay: &Relay) -> HashSet<String> {
+fn retained_sessions(relay: &Relay) -> HashSet<String> {
     let session = |message: &Message| message.json()["session"].as_str().unwrap().to_owned();
     Sse::replay(relay, &[]).iter().map(session).collect()
 }
 
 #[test]
-fn the_least_recently_written_session_goes_whichever_core_it_lives_on() {
+fn least_recently_written_session_is_evicted_on_any_core() {
     const CAP: usize = 16;
     for cores in [1, 4] {
-        let relay = on_cores(cores, |options| {
+        let relay = start_with_cores(cores, |options| {
             options.env("AEP_MAX_SESSIONS", CAP);
         });
         let mut random = Random(7);
         // The model: sessions by their last write, the oldest first.
         let mut model: Vec<String> = Vec::new();
         let mut posts: Vec<Http> = (0..8).map(|_| Http::connect(&relay)).collect();
-        let mut emitters: Vec<Ws> = (0..4).map(|_| Ws::hello(&relay, "emitter", "coder")).collect();
+        let mut emitters: Vec<Ws> = (0..4).map(|_| Ws::connect_as(&relay, "emitter", "coder")).collect();
         for step in 1..=400 {
             let session = format!("s{}", random.below(40));
             let text = event(&session, step).build();
             if random.below(4) == 0 {
                 let ws = &mut emitters[random.below(4) as usize];
-                ws.text(&text);
-                ws.sync();
+                ws.send_text(&text);
+                ws.sync_with_ping();
             } else {
                 let http = &mut posts[random.below(8) as usize];
                 http.send(request("POST", "/events", &[("Content-Type", "application/json")], text.as_bytes()));
-                http.response().expect(202, r#"{"accepted":1}"#);
+                http.read_response().expect(202, r#"{"accepted":1}"#);
             }
             model.retain(|other| *other != session);
             model.push(session);
@@ -368,19 +370,19 @@ fn the_least_recently_written_session_goes_whichever_core_it_lives_on() {
                 model.remove(0);
             }
             if step % 10 == 0 {
-                assert_eq!(held(&relay), model.iter().cloned().collect(), "{cores} cores, step {step}");
+                assert_eq!(retained_sessions(&relay), model.iter().cloned().collect(), "{cores} cores, step {step}");
             }
         }
-        assert_eq!(relay.count("sessions"), CAP as u64);
+        assert_eq!(relay.health_count("sessions"), CAP as u64);
         assert_eq!(relay.metric("sessions", ""), CAP as u64);
     }
 }
 
 #[test]
-fn concurrent_publishers_leave_a_set_of_sessions_that_some_order_of_their_writes_explains() {
+fn eviction_under_concurrent_publishers_matches_some_serial_order() {
     const CAP: usize = 20;
     for cores in [1, 4] {
-        let relay = on_cores(cores, |options| {
+        let relay = start_with_cores(cores, |options| {
             options.env("AEP_MAX_SESSIONS", CAP);
         });
         // Each session is written once, between two readings of this clock.
@@ -398,7 +400,7 @@ fn concurrent_publishers_leave_a_set_of_sessions_that_some_order_of_their_writes
                             let begun = tick();
                             let fields = [("Content-Type", "application/json")];
                             http.send(request("POST", "/events", &fields, event.as_bytes()));
-                            http.response().expect(202, r#"{"accepted":1}"#);
+                            http.read_response().expect(202, r#"{"accepted":1}"#);
                             (session, begun, tick())
                         };
                         (0..60).map(write).collect::<Vec<_>>()
@@ -407,9 +409,9 @@ fn concurrent_publishers_leave_a_set_of_sessions_that_some_order_of_their_writes
                 .collect();
             writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
         });
-        let held = held(&relay);
+        let held = retained_sessions(&relay);
         assert_eq!(held.len(), CAP, "exactly the cap");
-        assert_eq!(relay.count("sessions"), CAP as u64);
+        assert_eq!(relay.health_count("sessions"), CAP as u64);
         let (kept, evicted): (Vec<_>, Vec<_>) = writes.iter().partition(|(session, ..)| held.contains(session));
         for (session, _, kept_end) in &kept {
             for (other, evicted_begin, _) in &evicted {
@@ -427,26 +429,27 @@ fn the_byte_budget_evicts_and_never_refuses_a_publish() {
     const BODY: usize = 64 << 10;
     for cores in [1, 4] {
         let budget = 16 * BODY * 2;
-        let relay = on_cores(cores, |options| {
+        let relay = start_with_cores(cores, |options| {
             options.env("AEP_MAX_BODY", BODY).env("AEP_BUFFER_BYTES", budget).env("AEP_DELIVERY_BYTES", 1 << 20);
         });
         // Readers in the middle of a replay that do not read on pin nothing.
-        let first: Vec<String> = (1..=50).map(|seq| sized("first", seq, 8 << 10)).collect();
+        let first: Vec<String> = (1..=50).map(|seq| sized_event("first", seq, 8 << 10)).collect();
         relay.publish(&first[..7]);
-        let stalled: Vec<Sse> = (0..10).map(|_| Sse::narrow(&relay, &[("from", "all")])).collect();
+        let stalled: Vec<Sse> = (0..10).map(|_| Sse::open_with_small_buffer(&relay, &[("from", "all")])).collect();
         let before = relay.resident_kib();
         let mut newest = String::new();
         for round in 0..400_u64 {
             // 40 MiB in all, in sessions of one to four events of different sizes; `relay.publish` expects each 202.
             newest = format!("s{round}");
-            let batch: Vec<String> =
-                (1..=1 + round % 4).map(|seq| sized(&newest, seq, 1000 + (round as usize * 977) % 14_000)).collect();
+            let batch: Vec<String> = (1..=1 + round % 4)
+                .map(|seq| sized_event(&newest, seq, 1000 + (round as usize * 977) % 14_000))
+                .collect();
             relay.publish(&batch);
             let used = relay.metric("replay_bytes", "");
             assert!(used <= budget as u64, "{used} bytes of {budget}");
         }
         assert!(relay.metric("sessions_evicted", "bytes") > 0);
-        let held_now = held(&relay);
+        let held_now = retained_sessions(&relay);
         assert!(held_now.contains(&newest), "what was written last is there");
         assert!(!held_now.contains("first"), "what was written least recently is not");
         // Sessions leave whole, the oldest first: those held are the newest ones.
@@ -457,7 +460,7 @@ fn the_byte_budget_evicts_and_never_refuses_a_publish() {
         }
         // An event of the largest size finds room, too; and one session alone gives up its lowest positions.
         for seq in 1..=40 {
-            let event = sized("alone", seq, BODY - 500);
+            let event = sized_event("alone", seq, BODY - 500);
             relay.post(event).expect(202, r#"{"accepted":1}"#);
         }
         let replay = Sse::replay(&relay, &[("filter", r#"{"session":"alone"}"#)]);
@@ -473,7 +476,7 @@ fn the_byte_budget_evicts_and_never_refuses_a_publish() {
     }
 }
 
-fn sized(session: &str, seq: u64, bytes: usize) -> String {
+fn sized_event(session: &str, seq: u64, bytes: usize) -> String {
     event(session, seq).data(&format!(r#"{{"t":"{}"}}"#, "x".repeat(bytes))).build()
 }
 
@@ -482,33 +485,33 @@ fn sized(session: &str, seq: u64, bytes: usize) -> String {
 #[test]
 fn a_command_finds_its_target_on_any_core() {
     const TARGETS: usize = 12;
-    let relay = on_cores(4, |options| {
+    let relay = start_with_cores(4, |options| {
         options.token("sesame");
     });
     let mut targets: Vec<Ws> = (0..TARGETS)
         .map(|index| {
             let accepts = r#"{"control":{"accepts":["control.cancel"]}}"#;
-            let mut ws = Ws::hello_with(&relay, "emitter", &format!("worker-{index}"), accepts);
-            ws.text(event(&format!("s{index}"), 1).build());
-            ws.sync();
+            let mut ws = Ws::connect_with_capabilities(&relay, "emitter", &format!("worker-{index}"), accepts);
+            ws.send_text(event(&format!("s{index}"), 1).build());
+            ws.sync_with_ping();
             ws
         })
         .collect();
     let filter = r#"{"type":["control.*"]}"#;
     let mut observers: Vec<Sse> = (0..8).map(|_| Sse::subscribe(&relay, &[("filter", filter)])).collect();
-    let mut senders: Vec<Ws> = (0..6).map(|_| Ws::consumer(&relay, filter)).collect();
+    let mut senders: Vec<Ws> = (0..6).map(|_| Ws::connect_consumer(&relay, filter)).collect();
     let mut everything = Vec::new();
     for (number, sender) in (10..).zip(&mut senders) {
         for (index, target) in targets.iter_mut().enumerate() {
             let session = format!("s{index}");
             let command = command("control.cancel", &session).build();
-            sender.text(&command);
+            sender.send_text(&command);
             target.expect(&[&command]);
             // The answer goes on by another way as soon as the target has the command: nobody sees it first.
             let id = serde_json::from_str::<Value>(&command).unwrap()["id"].as_str().unwrap().to_owned();
-            let ack = event(&session, number).kind("control.accepted").text("cause", &id).build();
+            let ack = event(&session, number).kind("control.accepted").string_field("cause", &id).build();
             if index % 2 == 0 {
-                target.text(&ack)
+                target.send_text(&ack)
             } else {
                 relay.publish(&[&ack])
             }
@@ -527,14 +530,14 @@ fn a_command_finds_its_target_on_any_core() {
     let count = everything.len();
     let expected = per_session(everything);
     for stream in &mut observers {
-        assert_eq!(per_session((0..count).map(|_| stream.event()).collect()), expected);
+        assert_eq!(per_session((0..count).map(|_| stream.next_event()).collect()), expected);
     }
     for ws in &mut senders {
-        assert_eq!(per_session((0..count).map(|_| ws.message()).collect()), expected);
+        assert_eq!(per_session((0..count).map(|_| ws.read_text()).collect()), expected);
     }
     // Roster and connections gather what lives on all cores.
-    senders[0].text(r#"{"type":"roster","id":"r"}"#);
-    let roster = senders[0].json();
+    senders[0].send_text(r#"{"type":"roster","id":"r"}"#);
+    let roster = senders[0].read_json();
     let claimed: HashSet<&str> =
         roster["entries"].as_array().unwrap().iter().map(|entry| entry["session"].as_str().unwrap()).collect();
     assert_eq!(
@@ -545,12 +548,12 @@ fn a_command_finds_its_target_on_any_core() {
     assert_eq!(connections["connections"].as_array().unwrap().len(), TARGETS + senders.len());
     // Who leaves is gone everywhere.
     targets.truncate(1);
-    let mut sender = Ws::hello(&relay, "consumer", "controller");
+    let mut sender = Ws::connect_as(&relay, "consumer", "controller");
     wait_until("the claims have ended", || {
-        sender.text(r#"{"type":"roster","id":"r"}"#);
-        sender.json()["entries"].as_array().unwrap().len() == 1
+        sender.send_text(r#"{"type":"roster","id":"r"}"#);
+        sender.read_json()["entries"].as_array().unwrap().len() == 1
     });
-    sender.text(command("control.cancel", "s5").build());
+    sender.send_text(command("control.cancel", "s5").build());
     sender.expect_error("no-route");
 }
 
@@ -560,9 +563,9 @@ fn a_command_finds_its_target_on_any_core() {
 #[test]
 fn connections_are_spread_over_the_cores() {
     const STREAMS: usize = 400;
-    let relay = on_cores(4, |_| {});
+    let relay = start_with_cores(4, |_| {});
     let per_core = || -> Vec<u64> {
-        (0..4).map(|core| metric_of(&relay.metrics(), &["kind=\"sse\"", &format!("core=\"{core}\"")])).collect()
+        (0..4).map(|core| connection_metric(&relay.metrics(), &["kind=\"sse\"", &format!("core=\"{core}\"")])).collect()
     };
     let mut streams: Vec<Sse> = (0..STREAMS).map(|_| Sse::open(&relay, "/stream")).collect();
     let mut random = Random(3);
@@ -582,7 +585,7 @@ fn connections_are_spread_over_the_cores() {
 }
 
 /// The sum of the samples of `aep_relay_connections` that have all these labels.
-fn metric_of(metrics: &str, labels: &[&str]) -> u64 {
+fn connection_metric(metrics: &str, labels: &[&str]) -> u64 {
     metrics
         .lines()
         .filter(|line| line.starts_with("aep_relay_connections{") && labels.iter().all(|label| line.contains(label)))

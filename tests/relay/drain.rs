@@ -10,13 +10,13 @@ use std::time::Duration;
 use crate::support::*;
 use serde_json::{Value, json};
 
-fn notices(session: &str, seqs: std::ops::RangeInclusive<u64>) -> Vec<String> {
+fn notice_events(session: &str, seqs: std::ops::RangeInclusive<u64>) -> Vec<String> {
     seqs.map(|seq| event(session, seq).severity("notice").build()).collect()
 }
 
 /// Waits until the relay takes no new connection: it has heard the signal.
 #[track_caller]
-fn wait_until_it_listens_no_more(relay: &Relay) {
+fn wait_until_listener_closes(relay: &Relay) {
     let address = relay.address();
     wait_until("the relay stops listening", || TcpStream::connect(address).is_err());
 }
@@ -24,22 +24,22 @@ fn wait_until_it_listens_no_more(relay: &Relay) {
 /// A stream that is told of the shutdown and ends cleanly.
 #[track_caller]
 fn expect_stream_ends(stream: &mut Sse) {
-    assert_eq!(stream.comment(), "shutting-down");
+    assert_eq!(stream.next_comment(), "shutting-down");
     assert_eq!(stream.next(), None, "a clean end of the body");
-    stream.expect_end();
+    stream.expect_clean_close();
 }
 
 /// The closing frame of a shutdown with these positions, then code 1001.
 #[track_caller]
 fn expect_socket_ends(ws: &mut Ws, delivered: &Value) {
-    let closing = ws.json();
+    let closing = ws.read_json();
     assert_eq!(closing, json!({"type": "closing", "reason": "shutting-down", "delivered": delivered}));
     ws.expect_close(1001);
 }
 
 /// A relay on the port that another had.
 #[track_caller]
-fn start_on(port: u16, configure: impl FnOnce(&mut Options)) -> Relay {
+fn start_on_port(port: u16, configure: impl FnOnce(&mut Options)) -> Relay {
     Relay::start(|options| {
         options.env("AEP_PORT", port);
         configure(options);
@@ -49,19 +49,19 @@ fn start_on(port: u16, configure: impl FnOnce(&mut Options)) -> Relay {
 // ── goodbyes ──
 
 #[test]
-fn everybody_is_told_and_the_exit_is_clean() {
+fn shutdown_notifies_every_client_and_exits_cleanly() {
     for signal in ["TERM", "INT"] {
-        let mut relay = Relay::plain();
+        let mut relay = Relay::start_default();
         let mut stream = Sse::open(&relay, "/stream");
-        let (mut old_stream, _) = Sse::send(&relay, b"GET /stream HTTP/1.0\r\n\r\n");
-        let mut ws = Ws::consumer(&relay, "{}");
+        let (mut old_stream, _) = Sse::open_with_request(&relay, b"GET /stream HTTP/1.0\r\n\r\n");
+        let mut ws = Ws::connect_consumer(&relay, "{}");
         ws.subscribe("quiet", r#""filter":{"agent":"nobody"}"#);
-        let mut emitter = Ws::hello(&relay, "emitter", "coder");
+        let mut emitter = Ws::connect_as(&relay, "emitter", "coder");
         let mut idle = Http::connect(&relay);
         idle.expect_alive();
         let mut mute = Http::connect(&relay);
         let mut greeted_not = Ws::connect(&relay);
-        let sent = notices("s", 1..=3);
+        let sent = notice_events("s", 1..=3);
         relay.publish(&sent);
         stream.expect(&sent);
 
@@ -74,8 +74,8 @@ fn everybody_is_told_and_the_exit_is_clean() {
         expect_socket_ends(&mut emitter, &json!([]));
         // No closing frame before hello; the code alone.
         greeted_not.expect_close(1001);
-        idle.expect_end();
-        mute.expect_end();
+        idle.expect_clean_close();
+        mute.expect_clean_close();
         assert_eq!(relay.exit_status().code(), Some(0), "after SIG{signal}: {}", relay.stderr());
         assert_eq!(relay.stdout(), "", "the boot line is all that goes to standard output");
     }
@@ -83,7 +83,7 @@ fn everybody_is_told_and_the_exit_is_clean() {
 
 /// A client that is just sending its next request on a kept connection shall read why it is not served.
 #[test]
-fn a_request_on_its_way_to_an_idle_connection_is_refused_and_not_cut_off() {
+fn request_arriving_on_an_idle_connection_during_drain_gets_an_error_response() {
     let mut relay = Relay::start(|options| {
         options.env("AEP_DRAIN_TIME", 100);
     });
@@ -95,36 +95,36 @@ fn a_request_on_its_way_to_an_idle_connection_is_refused_and_not_cut_off() {
     wait_until("nobody is let in any more", || std::net::TcpStream::connect(relay.address()).is_err());
     let event = event("s", 1).build();
     kept.send(request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes()));
-    let refused = kept.response();
-    refused.expect_refusal(503, "draining");
-    assert!(refused.closes(), "{refused:?}");
-    kept.expect_end();
-    idle.expect_end();
+    let refused = kept.read_response();
+    refused.expect_error(503, "draining");
+    assert!(refused.closes_connection(), "{refused:?}");
+    kept.expect_clean_close();
+    idle.expect_clean_close();
     assert_eq!(relay.exit_status().code(), Some(0));
 }
 
 /// Field report: upgraded sockets were not part of the drain.
 #[test]
-fn what_is_queued_for_a_socket_goes_out_before_the_goodbye() {
+fn queued_events_are_sent_before_the_closing_frame() {
     let mut relay = Relay::start(|options| {
         options.token("sesame");
     });
     let accepts = r#"{"control":{"accepts":["control.cancel"]}}"#;
     let mut sockets: Vec<Ws> = (0..20)
         .map(|index| {
-            let mut ws = Ws::hello_with(&relay, "both", &format!("worker-{index}"), accepts);
+            let mut ws = Ws::connect_with_capabilities(&relay, "both", &format!("worker-{index}"), accepts);
             ws.subscribe("s", r#""filter":{"session":"shared"}"#);
             ws
         })
         .collect();
-    let mut sender = Ws::hello(&relay, "consumer", "controller");
+    let mut sender = Ws::connect_as(&relay, "consumer", "controller");
     // The command is with its target and has no answer yet.
-    sockets[0].text(event("own", 1).build());
-    sockets[0].sync();
+    sockets[0].send_text(event("own", 1).build());
+    sockets[0].sync_with_ping();
     let command = command("control.cancel", "own").build();
-    sender.text(&command);
-    sender.sync();
-    let sent = notices("shared", 1..=100);
+    sender.send_text(&command);
+    sender.sync_with_ping();
+    let sent = notice_events("shared", 1..=100);
     relay.publish(&sent);
 
     relay.signal("TERM");
@@ -138,14 +138,14 @@ fn what_is_queued_for_a_socket_goes_out_before_the_goodbye() {
 }
 
 #[test]
-fn a_reader_in_the_middle_of_a_replay_is_told_too() {
-    let mut relay = Relay::plain();
+fn consumer_in_a_replay_is_notified_of_shutdown() {
+    let mut relay = Relay::start_default();
     let filler = "x".repeat(4000);
     let sent: Vec<String> =
         (1..=5000).map(|seq| event("s", seq).data(&format!(r#"{{"t":"{filler}"}}"#)).build()).collect();
     sent.chunks(1000).for_each(|batch| relay.publish(batch));
-    let mut stream = Sse::narrow(&relay, &[("from", "all")]);
-    let mut ws = Ws::narrow(&relay, "consumer", "watcher", "{}");
+    let mut stream = Sse::open_with_small_buffer(&relay, &[("from", "all")]);
+    let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
     ws.subscribe("r", r#""from":"all""#);
     stream.expect(&sent[..10]);
     ws.expect(&sent[..10]);
@@ -154,7 +154,7 @@ fn a_reader_in_the_middle_of_a_replay_is_told_too() {
     thread::scope(|scope| {
         scope.spawn(|| {
             let mut seen = 10;
-            for message in stream.rest() {
+            for message in stream.remaining_messages() {
                 match message {
                     Message::Event { data, .. } => {
                         assert_eq!(data, sent[seen]);
@@ -163,11 +163,11 @@ fn a_reader_in_the_middle_of_a_replay_is_told_too() {
                     Message::Comment(text) => assert!(text == "shutting-down" || text == "ping", "{text}"),
                 }
             }
-            stream.expect_end();
+            stream.expect_clean_close();
         });
         let mut seen = 10;
         let closing = loop {
-            let message = ws.message();
+            let message = ws.read_text();
             if sent.get(seen) != Some(&message) {
                 break serde_json::from_str::<Value>(&message).unwrap();
             }
@@ -181,13 +181,13 @@ fn a_reader_in_the_middle_of_a_replay_is_told_too() {
 }
 
 #[test]
-fn peers_that_do_not_listen_do_not_hold_up_the_drain() {
-    let mut relay = Relay::plain();
+fn stalled_peers_do_not_delay_the_drain() {
+    let mut relay = Relay::start_default();
     // None of these reads; the socket buffers of the first two are full and there is more for them.
-    let stalled_stream = Sse::narrow(&relay, &[]);
-    let mut stalled_socket = Ws::narrow(&relay, "consumer", "watcher", "{}");
+    let stalled_stream = Sse::open_with_small_buffer(&relay, &[]);
+    let mut stalled_socket = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
     stalled_socket.subscribe("s", "");
-    let silent = Ws::consumer(&relay, r#"{"agent":"nobody"}"#);
+    let silent = Ws::connect_consumer(&relay, r#"{"agent":"nobody"}"#);
     let half_upload = {
         let mut http = Http::connect(&relay);
         http.send("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{");
@@ -202,7 +202,7 @@ fn peers_that_do_not_listen_do_not_hold_up_the_drain() {
     let event = |seq| event("s", seq).severity("notice").data(&format!(r#"{{"t":"{filler}"}}"#)).build();
     let batch: Vec<String> = (1..=100).map(event).collect();
     relay.publish(&batch);
-    assert_eq!(relay.term().code(), Some(0), "{}", relay.stderr());
+    assert_eq!(relay.terminate().code(), Some(0), "{}", relay.stderr());
     drop((stalled_stream, stalled_socket, silent, half_upload, half_head));
 }
 
@@ -214,22 +214,22 @@ fn a_request_in_flight_is_answered() {
         options.env("AEP_DRAIN_TIME", 500);
     });
     let mut stream = Sse::open(&relay, "/stream");
-    let sent = notices("s", 1..=1);
+    let sent = notice_events("s", 1..=1);
     let body = sent[0].as_bytes();
     let bytes = request("POST", "/events", &[("Content-Type", "application/json")], body);
     let mut http = Http::connect(&relay);
     let at = bytes.len() - body.len() / 2;
     http.send(&bytes[..at]);
     // The relay is reading the body: it has asked nobody to wait.
-    relay.publish(&notices("s", 0..=0));
-    assert_eq!(stream.message().json()["seq"], 0);
+    relay.publish(&notice_events("s", 0..=0));
+    assert_eq!(stream.next_message().json()["seq"], 0);
 
     relay.signal("TERM");
-    wait_until_it_listens_no_more(&relay);
+    wait_until_listener_closes(&relay);
     http.send(&bytes[at..]);
-    let answer = http.response();
+    let answer = http.read_response();
     answer.expect(202, r#"{"accepted":1}"#);
-    http.expect_end();
+    http.expect_clean_close();
     // Its event reaches who is subscribed, before the goodbye.
     stream.expect(&sent);
     expect_stream_ends(&mut stream);
@@ -237,7 +237,7 @@ fn a_request_in_flight_is_answered() {
 }
 
 #[test]
-fn what_was_accepted_is_delivered_before_the_end() {
+fn accepted_events_are_delivered_before_exit() {
     let mut relay = Relay::start(|options| {
         options.env("AEP_CORES", 4);
     });
@@ -255,10 +255,10 @@ fn what_was_accepted_is_delivered_before_the_end() {
                         let event = event(&format!("s{publisher}-{}", seq % 5), seq).id(&id).severity("notice").build();
                         let bytes =
                             request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes());
-                        if over.load(Ordering::Relaxed) || !http.send_if_open(bytes) || !readable(&http) {
+                        if over.load(Ordering::Relaxed) || !http.send_if_open(bytes) || !is_readable(&http) {
                             return accepted;
                         }
-                        match http.response().status {
+                        match http.read_response().status {
                             202 => accepted.push(id),
                             503 => return accepted,
                             status => panic!("status {status}"),
@@ -270,15 +270,15 @@ fn what_was_accepted_is_delivered_before_the_end() {
             .collect();
         // Shut down in the middle of it.
         for _ in 0..200 {
-            streams[0].event();
+            streams[0].next_event();
         }
         relay.signal("TERM");
-        wait_until_it_listens_no_more(&relay);
+        wait_until_listener_closes(&relay);
         over.store(true, Ordering::Relaxed);
         let accepted: HashSet<String> = publishers.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
         assert!(accepted.len() >= 200);
         for (index, stream) in streams.iter_mut().enumerate().skip(1) {
-            let messages = stream.rest();
+            let messages = stream.remaining_messages();
             assert_eq!(messages.last(), Some(&Message::Comment("shutting-down".to_owned())));
             let seen: HashSet<String> = messages
                 .iter()
@@ -293,7 +293,7 @@ fn what_was_accepted_is_delivered_before_the_end() {
 }
 
 /// Whether there is an answer to read, or the end.
-fn readable(http: &Http) -> bool {
+fn is_readable(http: &Http) -> bool {
     http.stream().peek(&mut [0]).is_ok_and(|count| count > 0)
 }
 
@@ -324,32 +324,32 @@ fn a_drain_that_takes_too_long_exits_1() {
 
 /// A peer that does not answer the close is cut a second later, be the drain time shorter than that: a finished close.
 #[test]
-fn a_short_drain_time_does_not_count_the_peers_second() {
+fn unanswered_close_does_not_fail_a_drain_with_a_short_timeout() {
     for time in [1.0, 0.2] {
         let mut relay = Relay::start(|options| {
             options.env("AEP_DRAIN_TIME", time);
         });
-        let silent = Ws::consumer(&relay, "{}");
-        assert_eq!(relay.term().code(), Some(0), "{time}: {}", relay.stderr());
+        let silent = Ws::connect_consumer(&relay, "{}");
+        assert_eq!(relay.terminate().code(), Some(0), "{time}: {}", relay.stderr());
         drop(silent);
     }
 }
 
 /// A request that stands still is refused at once; nobody waits for it.
 #[test]
-fn a_half_sent_request_holds_up_nobodys_goodbye() {
+fn partial_request_does_not_delay_other_clients_shutdown_notices() {
     let mut relay = Relay::start(|options| {
         // The clients' own patience is shorter than half of it.
         options.env("AEP_DRAIN_TIME", 100);
     });
-    let mut ws = Ws::consumer(&relay, "{}");
+    let mut ws = Ws::connect_consumer(&relay, "{}");
     let mut half = Http::connect(&relay);
     half.send("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{");
-    let sent = notices("s", 1..=1);
+    let sent = notice_events("s", 1..=1);
     relay.publish(&sent);
     ws.expect(&sent);
     relay.signal("TERM");
-    half.response().expect_refusal(503, "draining");
+    half.read_response().expect_error(503, "draining");
     drop(half);
     expect_socket_ends(&mut ws, &json!([{"sub": "s", "session": "s", "epoch": 0, "seq": 1}]));
     assert_eq!(relay.exit_status().code(), Some(0));
@@ -362,9 +362,9 @@ fn a_second_signal_ends_the_drain_at_once() {
     });
     let mut http = Http::connect(&relay);
     http.send("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{");
-    relay.publish(&notices("s", 1..=1));
+    relay.publish(&notice_events("s", 1..=1));
     relay.signal("TERM");
-    wait_until_it_listens_no_more(&relay);
+    wait_until_listener_closes(&relay);
     assert!(relay.is_running(), "the upload is waited for");
     assert_eq!(relay.force_exit().code(), Some(1));
 }
@@ -375,24 +375,24 @@ fn a_hangup_that_was_ignored_before_the_start_stays_ignored() {
         options.nohup();
     });
     relay.signal("HUP");
-    relay.publish(&notices("s", 1..=1));
-    assert_eq!(relay.term().code(), Some(0), "the first signal that counts: {}", relay.stderr());
+    relay.publish(&notice_events("s", 1..=1));
+    assert_eq!(relay.terminate().code(), Some(0), "the first signal that counts: {}", relay.stderr());
 }
 
 // ── the start after it ──
 
 #[test]
-fn a_reader_resumes_from_its_goodbye_at_the_next_run() {
-    let mut relay = Relay::plain();
+fn consumer_resumes_from_its_closing_frame_after_a_restart() {
+    let mut relay = Relay::start_default();
     let port = relay.address().port();
-    let mut ws = Ws::consumer(&relay, "{}");
-    relay.publish(&notices("on", 1..=5));
-    relay.publish(&notices("gone", 1..=5));
+    let mut ws = Ws::connect_consumer(&relay, "{}");
+    relay.publish(&notice_events("on", 1..=5));
+    relay.publish(&notice_events("gone", 1..=5));
     for _ in 0..10 {
-        ws.message();
+        ws.read_text();
     }
     relay.signal("TERM");
-    let closing = ws.json();
+    let closing = ws.read_json();
     ws.expect_close(1001);
     assert_eq!(relay.exit_status().code(), Some(0));
     let mut from: Vec<Value> = closing["delivered"].as_array().expect("positions").clone();
@@ -402,12 +402,12 @@ fn a_reader_resumes_from_its_goodbye_at_the_next_run() {
 
     // The same port is free at once. Nothing is remembered; each session is judged by its first event: the one that
     // goes on where it was, and the one whose emitter went on while there was no relay.
-    let relay = start_on(port, |_| {});
+    let relay = start_on_port(port, |_| {});
     let mut stream = Sse::subscribe(&relay, &[("from", &Value::from(from).to_string())]);
-    let sent = [notices("on", 6..=6), notices("gone", 9..=9)].concat();
+    let sent = [notice_events("on", 6..=6), notice_events("gone", 9..=9)].concat();
     relay.publish(&sent[..1]);
     relay.publish(&sent[1..]);
-    let mut messages = [stream.message(), stream.message(), stream.message()];
+    let mut messages = [stream.next_message(), stream.next_message(), stream.next_message()];
     let announced = Message::Comment("replay-exhausted gone 0:9".to_owned());
     let at = messages.iter().position(|message| *message == announced).expect("the gap is announced");
     // The other session's event may stand between them.
@@ -424,10 +424,10 @@ fn a_reader_resumes_from_its_goodbye_at_the_next_run() {
 
 #[test]
 fn a_killed_relay_can_be_started_again() {
-    let mut relay = Relay::plain();
+    let mut relay = Relay::start_default();
     let port = relay.address().port();
     let streams: Vec<Sse> = (0..20).map(|_| Sse::open(&relay, "/stream")).collect();
-    relay.publish(&notices("s", 1..=3));
+    relay.publish(&notice_events("s", 1..=3));
     relay.kill();
     for stream in streams {
         let mut rest = Vec::new();
@@ -435,10 +435,10 @@ fn a_killed_relay_can_be_started_again() {
         let _ = stream.stream().read_to_end(&mut rest);
         assert!(!rest.ends_with(b"0\r\n\r\n"));
     }
-    let relay = start_on(port, |_| {});
-    assert_eq!(relay.count("sessions"), 0);
+    let relay = start_on_port(port, |_| {});
+    assert_eq!(relay.health_count("sessions"), 0);
     let mut stream = Sse::subscribe(&relay, &[("from", r#"[{"session":"s","seq":3}]"#)]);
-    let sent = notices("s", 4..=4);
+    let sent = notice_events("s", 4..=4);
     relay.publish(&sent);
     stream.expect(&sent);
 }

@@ -15,7 +15,7 @@ fn builder() -> ServerBuilder {
     Server::builder().set("port", "0").set("cores", "2")
 }
 
-fn text(path: PathBuf) -> String {
+fn path_to_string(path: PathBuf) -> String {
     path.into_os_string().into_string().unwrap()
 }
 
@@ -23,14 +23,14 @@ fn address(relay: &Server) -> SocketAddr {
     relay.address().socket_addr().unwrap()
 }
 
-fn exchange(address: SocketAddr, method: &str, target: &str, fields: &[(&str, &str)], body: &str) -> Response {
-    let mut http = Http::to(address);
+fn send_request(address: SocketAddr, method: &str, target: &str, fields: &[(&str, &str)], body: &str) -> Response {
+    let mut http = Http::connect_to(address);
     http.send(request(method, target, fields, body.as_bytes()));
-    http.response()
+    http.read_response()
 }
 
-fn stream(relay: &Server, target: &str, fields: &[(&str, &str)]) -> Sse {
-    let mut http = Http::to(address(relay));
+fn open_stream(relay: &Server, target: &str, fields: &[(&str, &str)]) -> Sse {
+    let mut http = Http::connect_to(address(relay));
     http.send(request("GET", target, fields, b""));
     Sse::accept(http).0
 }
@@ -40,13 +40,16 @@ fn two_relays_in_one_process_share_no_events_or_tokens() {
     let relays = ["one", "two"].map(|token| (builder().token(token).start().unwrap(), format!("Bearer {token}")));
     let events = ["first", "second"].map(|session| event(session, 1).build());
     for ((relay, bearer), event) in relays.iter().zip(&events) {
-        assert_eq!(exchange(address(relay), "POST", "/events", &[JSON, ("Authorization", bearer)], event).status, 202);
+        assert_eq!(
+            send_request(address(relay), "POST", "/events", &[JSON, ("Authorization", bearer)], event).status,
+            202
+        );
     }
     let [(first, first_bearer), (second, second_bearer)] = relays;
-    assert_eq!(exchange(address(&first), "GET", "/stream", &[("Authorization", &second_bearer)], "").status, 401);
+    assert_eq!(send_request(address(&first), "GET", "/stream", &[("Authorization", &second_bearer)], "").status, 401);
     let expect_only = |relay: &Server, bearer: &str, event: &str| {
-        let mut replay = stream(relay, "/stream?live=0", &[("Authorization", bearer)]);
-        assert_eq!((replay.event().as_str(), replay.comment().as_str()), (event, "replay-complete"));
+        let mut replay = open_stream(relay, "/stream?live=0", &[("Authorization", bearer)]);
+        assert_eq!((replay.next_event().as_str(), replay.next_comment().as_str()), (event, "replay-complete"));
     };
     expect_only(&first, &first_bearer, &events[0]);
     first.shutdown().unwrap();
@@ -55,18 +58,18 @@ fn two_relays_in_one_process_share_no_events_or_tokens() {
 
 #[test]
 fn dropping_the_handle_writes_the_snapshot() {
-    let builder = builder().set("snapshot", text(scratch_directory("drop").join("snapshot")));
+    let builder = builder().set("snapshot", path_to_string(scratch_directory("drop").join("snapshot")));
     let event = event("s", 1).build();
     let relay = builder.clone().start().unwrap();
-    assert_eq!(exchange(address(&relay), "POST", "/events", &[JSON], &event).status, 202);
+    assert_eq!(send_request(address(&relay), "POST", "/events", &[JSON], &event).status, 202);
     drop(relay);
-    assert_eq!(stream(&builder.start().unwrap(), "/stream?live=0", &[]).event(), event);
+    assert_eq!(open_stream(&builder.start().unwrap(), "/stream?live=0", &[]).next_event(), event);
 }
 
 #[test]
 fn shutdown_reports_a_snapshot_that_cannot_be_written() {
     let directory = scratch_directory("unwritable");
-    let relay = builder().set("snapshot", text(directory.join("snapshot"))).start().unwrap();
+    let relay = builder().set("snapshot", path_to_string(directory.join("snapshot"))).start().unwrap();
     fs::remove_dir_all(&directory).unwrap();
     let error = relay.shutdown().unwrap_err().to_string();
     assert!(error.starts_with("cannot write the snapshot") && error.contains("No such file"), "{error}");
@@ -91,17 +94,17 @@ fn invalid_settings_are_errors_that_never_show_a_secret() {
 fn given_settings_override_the_file_also_after_a_reload() {
     let file = scratch_directory("reload").join("relay.toml");
     fs::write(&file, "port = 1\nmetrics = false\npage = false\n").unwrap();
-    let builder = builder().set("config", text(file.clone())).set("metrics", "on").set("admin", "0");
+    let builder = builder().set("config", path_to_string(file.clone())).set("metrics", "on").set("admin", "0");
     let relay = builder.token("client").admin_token("operator").start().unwrap();
     fs::write(&file, "port = 1\nmetrics = false\npage = true\n").unwrap();
     let admin = relay.admin_address().unwrap().socket_addr().unwrap();
-    let mut http = Http::to(admin);
+    let mut http = Http::connect_to(admin);
     http.send("POST /reload HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer operator\r\n");
     http.send("Content-Type: application/json\r\nContent-Length: 2\r\n\r\n{}");
-    let reloaded = http.response();
+    let reloaded = http.read_response();
     assert!(reloaded.status == 200 && reloaded.text().contains("[\"page\"]"), "{}", reloaded.text());
-    assert_eq!(exchange(address(&relay), "GET", "/metrics", &[], "").status, 401);
-    assert_eq!(exchange(address(&relay), "GET", "/metrics", &[("Authorization", "Bearer client")], "").status, 200);
+    assert_eq!(send_request(address(&relay), "GET", "/metrics", &[], "").status, 401);
+    assert_eq!(send_request(address(&relay), "GET", "/metrics", &[("Authorization", "Bearer client")], "").status, 200);
 }
 
 /// The process's threads, descriptors, signal handlers and descriptor limit.
@@ -119,9 +122,9 @@ fn starts_and_stops_100_times() {
     let jwt = format!("[auth.jwt]\nissuer = 'i'\naudience = 'a'\nsecret-file = '{}/secret'\n", directory.display());
     fs::write(directory.join("relay.toml"), jwt).unwrap();
     let everything = builder()
-        .set("config", text(directory.join("relay.toml")))
-        .set("data-dir", text(directory.join("data")))
-        .set("snapshot", text(directory.join("snapshot")))
+        .set("config", path_to_string(directory.join("relay.toml")))
+        .set("data-dir", path_to_string(directory.join("data")))
+        .set("snapshot", path_to_string(directory.join("snapshot")))
         .set("sessions", "on")
         .set("devices", "on")
         .set("admin", "0");
@@ -131,10 +134,10 @@ fn starts_and_stops_100_times() {
         let builder = if round % 10 == 0 { everything.clone() } else { builder() }.token("t");
         let relay = builder.start().unwrap();
         let fields = [JSON, ("Authorization", "Bearer t")];
-        let mut consumer = stream(&relay, "/stream", &fields[1..]);
+        let mut consumer = open_stream(&relay, "/stream", &fields[1..]);
         let event = event("s", round).build();
-        assert_eq!(exchange(address(&relay), "POST", "/events", &fields, &event).status, 202);
-        assert_eq!(consumer.event(), event);
+        assert_eq!(send_request(address(&relay), "POST", "/events", &fields, &event).status, 202);
+        assert_eq!(consumer.next_event(), event);
         drop(consumer);
         if round % 2 == 0 { relay.shutdown().unwrap() } else { drop(relay) }
     }
@@ -172,10 +175,10 @@ fn embedded_relay_leaks_nothing_and_leaves_its_host_process_alone() {
 /// These types had the traits in 0d44905. The compatibility check compares with a later release, which lacked them.
 #[test]
 fn released_types_keep_their_auto_traits() {
-    use aep_relay::gateway::{Absent, Gateway, NoMail};
-    const fn unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
-    unwind_safe::<aep_relay::engine::Bound<NoMail>>();
-    unwind_safe::<aep_relay::engine::EngineHandle>();
-    unwind_safe::<aep_relay::ops::config::Config>();
-    unwind_safe::<Gateway<Absent, Absent, Absent>>();
+    use aep_relay::gateway::{DisabledProtocol, Gateway, NoMail};
+    const fn assert_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+    assert_unwind_safe::<aep_relay::engine::BoundEngine<NoMail>>();
+    assert_unwind_safe::<aep_relay::engine::EngineHandle>();
+    assert_unwind_safe::<aep_relay::ops::config::Config>();
+    assert_unwind_safe::<Gateway<DisabledProtocol, DisabledProtocol, DisabledProtocol>>();
 }

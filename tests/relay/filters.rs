@@ -4,27 +4,35 @@ use crate::support::*;
 use serde_json::{Value, json};
 
 /// Events of one session in ascending position, with ids `0`, `1`, ….
-fn sample() -> Vec<String> {
+fn sample_events() -> Vec<String> {
     let builders = [
         event("s1", 1).kind("tool.completed"),
-        event("s1", 2).kind("tool.failed").severity("warning").agent("codex").text("run", "r1").text("step", "t1"),
-        event("s1", 3).kind("run.step").text("subject", "Bash").text("cause", "c1").source("urn:other"),
+        event("s1", 2)
+            .kind("tool.failed")
+            .severity("warning")
+            .agent("codex")
+            .string_field("run", "r1")
+            .string_field("step", "t1"),
+        event("s1", 3).kind("run.step").string_field("subject", "Bash").string_field("cause", "c1").source("urn:other"),
         event("s1", 4).kind("run.step.started").capture("none").severity("critical"),
-        event("s1", 5).kind("x.acme.foo.bar").text("region", "eu-1").field("n", "5").field("flag", "true"),
+        event("s1", 5).kind("x.acme.foo.bar").string_field("region", "eu-1").field("n", "5").field("flag", "true"),
         event("s1", 6)
             .kind("x.acme-2.foo.bar")
-            .text("region", "5")
-            .text("n", "5")
-            .text("flag", "true")
+            .string_field("region", "5")
+            .string_field("n", "5")
+            .string_field("flag", "true")
             .severity("debug"),
         event("s1", 1).epoch(1).kind("attention.requested").severity("notice").capture("full").field("n", "-5"),
-        unplaced("attention.routed", "s1").severity("error").capture("redacted").field("n", "9007199254740993"),
+        event_without_seq("attention.routed", "s1")
+            .severity("error")
+            .capture("redacted")
+            .field("n", "9007199254740993"),
     ];
     builders.into_iter().enumerate().map(|(index, builder)| builder.id(&index.to_string()).build()).collect()
 }
 
 /// Filters and the samples they let through.
-fn table() -> Vec<(Value, Vec<usize>)> {
+fn filter_cases() -> Vec<(Value, Vec<usize>)> {
     let all: Vec<usize> = (0..8).collect();
     vec![
         (json!({}), all.clone()),
@@ -95,15 +103,15 @@ fn table() -> Vec<(Value, Vec<usize>)> {
 }
 
 #[test]
-fn a_filter_lets_through_what_matches_on_every_way() {
-    let relay = Relay::plain();
-    let sample = sample();
-    let mut consumers: Vec<_> = table()
+fn filter_passes_matching_events_on_every_delivery_path() {
+    let relay = Relay::start_default();
+    let sample = sample_events();
+    let mut consumers: Vec<_> = filter_cases()
         .into_iter()
         .map(|(filter, matching)| {
             let text = filter.to_string();
             let stream = Sse::subscribe(&relay, &[("filter", &text)]);
-            let socket = Ws::consumer(&relay, &text);
+            let socket = Ws::connect_consumer(&relay, &text);
             (text, matching, stream, socket)
         })
         .collect();
@@ -114,8 +122,8 @@ fn a_filter_lets_through_what_matches_on_every_way() {
     }
     for (filter, matching, stream, socket) in &mut consumers {
         for index in matching.iter().chain(matching.iter()) {
-            assert_eq!(stream.event(), sample[*index], "{filter} on a stream");
-            assert_eq!(socket.message(), sample[*index], "{filter} on a WebSocket");
+            assert_eq!(stream.next_event(), sample[*index], "{filter} on a stream");
+            assert_eq!(socket.read_text(), sample[*index], "{filter} on a WebSocket");
         }
     }
     for (filter, matching, ..) in &consumers {
@@ -134,7 +142,7 @@ fn a_filter_lets_through_what_matches_on_every_way() {
 
 #[test]
 fn events_without_a_session_match_like_others() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let sent = agent_event("agent.heartbeat").agent("codex").build();
     let filters =
         ["{}", r#"{"type":"agent.*"}"#, r#"{"agent":"codex"}"#, r#"{"epoch":0}"#, r#"{"severity":{"lte":"info"}}"#];
@@ -151,22 +159,22 @@ fn events_without_a_session_match_like_others() {
 
 #[test]
 fn names_are_compared_after_unescaping_on_both_sides() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"s\u0065ssion":"caf\u00e9 \ud83d\ude00","ext":"a\/b"}"#)]);
     let wanted = event("café 😀", 1).field("ext", r#""a\u002fb""#).build();
     let escaped = event("x", 2)
         .field("ext", r#""a/b""#)
         .build()
         .replace(r#""session":"x""#, r#""s\u0065ssion":"caf\u00E9 \uD83D\uDE00""#);
-    relay.publish(&[event("cafe 😀", 1).text("ext", "a/b").build(), wanted.clone(), escaped.clone()]);
+    relay.publish(&[event("cafe 😀", 1).string_field("ext", "a/b").build(), wanted.clone(), escaped.clone()]);
     stream.expect(&[&wanted, &escaped]);
 }
 
 #[test]
 fn invalid_filters_are_refused_on_both_bindings() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut http = Http::connect(&relay);
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     let long_name = format!(r#"{{"{}":1}}"#, "a".repeat(21));
     for filter in [
         r#"{"aep":"0.1"}"#,
@@ -223,21 +231,21 @@ fn invalid_filters_are_refused_on_both_bindings() {
         r#"{"agent":"a","\u0061gent":"b"}"#,
         r#"{"type":{"gte":"a"}}"#,
     ] {
-        http.send(request("GET", &query("/stream", &[("filter", filter)]), &[], b""));
-        let response = http.response();
+        http.send(request("GET", &path_with_query("/stream", &[("filter", filter)]), &[], b""));
+        let response = http.read_response();
         assert_eq!(response.status, 400, "{filter}: {response:?}");
-        response.expect_refusal(400, "invalid-filter");
-        socket.text(format!(r#"{{"type":"subscribe","id":"f","filter":{filter}}}"#));
+        response.expect_error(400, "invalid-filter");
+        socket.send_text(format!(r#"{{"type":"subscribe","id":"f","filter":{filter}}}"#));
         let error = socket.expect_error("invalid-filter");
         assert_eq!(error["id"], "f", "{filter}");
     }
-    assert_eq!(relay.count("subscribers"), 0);
+    assert_eq!(relay.health_count("subscribers"), 0);
     socket.subscribe("f", r#""filter":{}"#);
 }
 
 #[test]
-fn the_number_of_scalars_is_bounded() {
-    let relay = Relay::plain();
+fn number_of_filter_values_is_limited() {
+    let relay = Relay::start_default();
     let filter = |count: usize| {
         let (agents, numbers) = (0..count).partition::<Vec<usize>, _>(|n| n % 2 == 0);
         let agents: Vec<String> = agents.iter().map(|n| format!("a{n}")).collect();
@@ -246,17 +254,17 @@ fn the_number_of_scalars_is_bounded() {
             _ => json!({ "agent": agents, "n": numbers }),
         }
     };
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     for count in [1, 255, 256, 1023, 1024] {
         socket.subscribe(&format!("s{count}"), &format!(r#""filter":{}"#, filter(count)));
     }
     for count in [1025, 10_000] {
-        socket.text(json!({"type": "subscribe", "id": "more", "filter": filter(count)}).to_string());
+        socket.send_text(json!({"type": "subscribe", "id": "more", "filter": filter(count)}).to_string());
         let error = socket.expect_error("limit-exceeded");
         assert_eq!(error["id"], "more");
     }
-    let over = query("/stream", &[("filter", &filter(1025).to_string())]);
-    relay.get(&over).expect_refusal(400, "limit-exceeded");
+    let over = path_with_query("/stream", &[("filter", &filter(1025).to_string())]);
+    relay.get(&over).expect_error(400, "limit-exceeded");
     let sent = event("s", 1).agent("a1022").field("n", "1").build();
     relay.publish(&[&sent]);
     socket.expect(&[&sent]);
@@ -264,34 +272,38 @@ fn the_number_of_scalars_is_bounded() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SCALARS", 2);
     });
-    let ask = |filter: &str| relay.get(&query("/stream", &[("filter", filter), ("live", "0")]));
+    let ask = |filter: &str| relay.get(&path_with_query("/stream", &[("filter", filter), ("live", "0")]));
     assert_eq!(ask(r#"{"agent":["a","b"]}"#).status, 200);
     assert_eq!(ask(r#"{"severity":{"gte":"info"},"agent":"a"}"#).status, 200);
-    ask(r#"{"agent":["a","b"],"id":"c"}"#).expect_refusal(400, "limit-exceeded");
+    ask(r#"{"agent":["a","b"],"id":"c"}"#).expect_error(400, "limit-exceeded");
 }
 
 #[test]
-fn a_filter_of_endless_nesting_is_refused() {
-    let relay = Relay::plain();
+fn deeply_nested_filter_is_rejected() {
+    let relay = Relay::start_default();
     for deep in ["[".repeat(20_000), format!(r#"{{"agent":{}1{}}}"#, "[".repeat(5000), "]".repeat(5000))] {
         let target = format!("/stream?filter={}", deep.replace('[', "%5B").replace(']', "%5D").replace('"', "%22"));
-        relay.get(&target).expect_refusal(400, "invalid-filter");
+        relay.get(&target).expect_error(400, "invalid-filter");
     }
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
-    socket.text(format!(r#"{{"type":"subscribe","id":"f","filter":{}{}}}"#, "[".repeat(100_000), "]".repeat(100_000)));
-    assert_eq!(socket.json()["type"], "error");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    socket.send_text(format!(
+        r#"{{"type":"subscribe","id":"f","filter":{}{}}}"#,
+        "[".repeat(100_000),
+        "]".repeat(100_000)
+    ));
+    assert_eq!(socket.read_json()["type"], "error");
     socket.subscribe("f", "");
 }
 
 #[test]
-fn only_the_tenant_asked_for_arrives_in_every_combination() {
-    let relay = Relay::plain();
-    let of = |tenant: &str, seq: u64| event("s", seq).text("tenant", tenant).build();
+fn tenant_filter_delivers_only_that_tenant_in_every_combination() {
+    let relay = Relay::start_default();
+    let of = |tenant: &str, seq: u64| event("s", seq).string_field("tenant", tenant).build();
     let filter = r#"{"tenant":"a"}"#;
     let mut stream = Sse::subscribe(&relay, &[("filter", filter)]);
     let mut lowered = Sse::subscribe(&relay, &[("filter", filter), ("capture", "none")]);
-    let mut socket = Ws::consumer(&relay, filter);
-    let mut two = Ws::consumer(&relay, filter);
+    let mut socket = Ws::connect_consumer(&relay, filter);
+    let mut two = Ws::connect_consumer(&relay, filter);
     two.subscribe("again", r#""filter":{"tenant":"a","severity":{"gte":"info"}},"capture":"metadata""#);
     let all: Vec<String> = (1..=40).map(|seq| of(if seq % 2 == 0 { "b" } else { "a" }, seq)).collect();
     relay.publish(&all[..20]);
@@ -303,13 +315,13 @@ fn only_the_tenant_asked_for_arrives_in_every_combination() {
     socket.expect(&wanted);
     two.expect(&wanted);
     for line in &wanted {
-        assert_eq!(lowered.event(), format!(r#"{},"capture":"none"}}"#, &line[..line.len() - 1]));
+        assert_eq!(lowered.next_event(), format!(r#"{},"capture":"none"}}"#, &line[..line.len() - 1]));
     }
     let mut resumed = Vec::new();
     for (from, skipped) in [("\"all\"", 0), (r#"[{"session":"s","seq":0}]"#, 0), (r#"[{"session":"s","seq":1}]"#, 1)] {
         let mut stream = Sse::subscribe(&relay, &[("filter", filter), ("from", from.trim_matches('"'))]);
         stream.expect(&wanted[skipped..]);
-        let mut socket = Ws::hello(&relay, "consumer", "resumer");
+        let mut socket = Ws::connect_as(&relay, "consumer", "resumer");
         socket.subscribe("r", &format!(r#""filter":{filter},"from":{from}"#));
         socket.expect(&wanted[skipped..]);
         resumed.push((stream, socket));
@@ -323,9 +335,9 @@ fn only_the_tenant_asked_for_arrives_in_every_combination() {
 }
 
 #[test]
-fn of_many_subscriptions_only_the_matching_ones_hear() {
-    let relay = Relay::plain();
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+fn only_matching_subscriptions_receive_an_event() {
+    let relay = Relay::start_default();
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     for n in 0..1500 {
         let member = match n % 5 {
             0 => format!(r#"{{"session":"s{n}"}}"#),
@@ -334,12 +346,12 @@ fn of_many_subscriptions_only_the_matching_ones_hear() {
             3 => format!(r#"{{"type":"tool.s{n}.*"}}"#),
             _ => format!(r#"{{"region":"s{n}"}}"#),
         };
-        socket.text(format!(r#"{{"type":"subscribe","id":"{n}","filter":{member}}}"#));
+        socket.send_text(format!(r#"{{"type":"subscribe","id":"{n}","filter":{member}}}"#));
     }
     for n in 0..1500 {
-        assert_eq!(socket.json(), json!({"type": "subscribed", "id": n.to_string()}));
+        assert_eq!(socket.read_json(), json!({"type": "subscribed", "id": n.to_string()}));
     }
-    assert_eq!(relay.count("subscribers"), 1500);
+    assert_eq!(relay.health_count("subscribers"), 1500);
     let sent = [
         event("s1000", 1).build(),
         event("s1001", 1).build(), // an agent's number, not a session's
@@ -347,15 +359,15 @@ fn of_many_subscriptions_only_the_matching_ones_hear() {
         event("x", 2).kind("tool.s1002").build(),
         event("x", 3).kind("tool.s1003").build(), // not strictly below the prefix
         event("x", 4).kind("tool.s1003.deep.er").build(),
-        event("x", 5).text("region", "s1004").build(),
+        event("x", 5).string_field("region", "s1004").build(),
     ];
     for line in &sent {
         relay.publish(&[line]);
     }
-    let mut seen: Vec<String> = (0..5).map(|_| socket.message()).collect();
+    let mut seen: Vec<String> = (0..5).map(|_| socket.read_text()).collect();
     seen.sort();
     let mut expected: Vec<String> = [0, 2, 3, 5, 6].map(|index: usize| sent[index].clone()).to_vec();
     expected.sort();
     assert_eq!(seen, expected);
-    socket.sync();
+    socket.sync_with_ping();
 }

@@ -14,20 +14,20 @@ fn gzip(text: &str) -> Vec<u8> {
 
 #[test]
 fn gzip_members_are_inflated_and_the_next_pipelined_request_is_served() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let events: Vec<_> = (0..4000).map(|seq| event("s", seq).build()).collect();
     let body = [gzip(&(events[..10].join("\n") + "\n")), gzip(&events[10..].join("\n"))].concat();
     let requests = [request("POST", "/events", &FIELDS, &body), request("GET", "/healthz", &[], b"")].concat();
     let (mut http, response) = Http::exchange(&relay, requests);
     response.expect(202, r#"{"accepted":4000}"#);
-    assert_eq!(http.response().status, 200);
+    assert_eq!(http.read_response().status, 200);
     stream.expect(&events);
 }
 
 #[test]
 fn gzip_body_may_arrive_in_one_byte_chunks() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut http = Http::connect(&relay);
     http.send("POST /events HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n");
     http.send("content-encoding: gzip\r\ntransfer-encoding: chunked\r\n\r\n");
@@ -35,7 +35,7 @@ fn gzip_body_may_arrive_in_one_byte_chunks() {
         http.send_bytewise(&[b'1', b'\r', b'\n', byte, b'\r', b'\n']);
     }
     http.send("0\r\n\r\n");
-    http.response().expect(202, r#"{"accepted":1}"#);
+    http.read_response().expect(202, r#"{"accepted":1}"#);
 }
 
 #[test]
@@ -49,27 +49,27 @@ fn max_body_applies_to_the_inflated_size_while_uploads_share_a_small_budget() {
     let largest = request("POST", "/events", &FIELDS, &padded(MAX));
     let mut uploads: Vec<_> = (0..12).map(|_| Http::connect(&relay)).collect();
     uploads.iter_mut().for_each(|http| http.send(&largest));
-    uploads.iter_mut().for_each(|http| http.response().expect(202, r#"{"accepted":1}"#));
-    relay.request("POST", "/events", &FIELDS, &padded(MAX + 1)).expect_refusal(413, "payload-too-large");
+    uploads.iter_mut().for_each(|http| http.read_response().expect(202, r#"{"accepted":1}"#));
+    relay.request("POST", "/events", &FIELDS, &padded(MAX + 1)).expect_error(413, "payload-too-large");
 }
 
 #[test]
 fn damaged_gzip_is_refused_and_nothing_is_ingested() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let whole = gzip(&event("s", 0).build());
     let mut wrong_checksum = whole.clone();
     wrong_checksum[whole.len() - 6] ^= 1;
     let truncated = (1..whole.len()).map(|length| whole[..length].to_vec());
     for body in truncated.chain([wrong_checksum, [&whole[..], b"x"].concat()]) {
-        let refusal = relay.request("POST", "/events", &FIELDS, &body).expect_refusal(400, "bad-request");
+        let refusal = relay.request("POST", "/events", &FIELDS, &body).expect_error(400, "bad-request");
         assert!(refusal["detail"].as_str().unwrap().contains("gzip"));
     }
-    assert_eq!(relay.count("sessions"), 0);
+    assert_eq!(relay.health_count("sessions"), 0);
 }
 
 #[test]
 fn session_transport_accepts_gzip() {
-    let directory = crate::support::scratch("gzip").display().to_string();
+    let directory = crate::support::scratch_path("gzip").display().to_string();
     let relay = Relay::start(|options| {
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", &directory);
     });

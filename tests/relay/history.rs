@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::cursor::client::{CursorStream, replayed};
+use crate::cursor::client::{CursorStream, replay_result};
 use crate::support::*;
 
-fn relay(settings: &[(&str, &str)]) -> Relay {
+fn start_relay(settings: &[(&str, &str)]) -> Relay {
     Relay::start(|options| {
         options.env("AEP_CORES", 3);
         settings.iter().for_each(|(name, value)| _ = options.env(name, value));
@@ -14,94 +14,101 @@ fn relay(settings: &[(&str, &str)]) -> Relay {
 
 /// Returns all pages of a query.
 #[track_caller]
-pub fn pages(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
+pub fn fetch_all_pages(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
     let mut pages: Vec<Value> = Vec::new();
     while let Some(before) = pages.last().map_or(Some(""), |page| page["next"].as_str()) {
-        let response = relay.get(&query("/history", &[parameters, &[("before", before)]].concat()));
+        let response = relay.get(&path_with_query("/history", &[parameters, &[("before", before)]].concat()));
         assert_eq!(response.status, 200, "{}", response.text());
         pages.push(response.json());
     }
     pages
 }
 
-pub fn column(page: &Value, list: &str, member: &str) -> Vec<Value> {
+pub fn member_values(page: &Value, list: &str, member: &str) -> Vec<Value> {
     page[list].as_array().unwrap().iter().map(|item| item[member].clone()).collect()
 }
 
-fn parsed(event: &str) -> Value {
+fn parse_event(event: &str) -> Value {
     event.parse().unwrap()
 }
 
 #[test]
 fn sessions_are_listed_most_recently_active_first_in_pages() {
-    let relay = relay(&[]);
+    let relay = start_relay(&[]);
     let sent: Vec<String> = (0..20).map(|index| event(&format!("s{index}"), 0).build()).collect();
     relay.publish(&sent);
     let again = [event("s3", 1).build(), event("s3", 2).build()];
     relay.publish(&again);
-    let pages = pages(&relay, &[("limit", "7")]);
-    let names: Vec<Vec<Value>> = pages.iter().map(|page| column(page, "sessions", "session")).collect();
+    let pages = fetch_all_pages(&relay, &[("limit", "7")]);
+    let names: Vec<Vec<Value>> = pages.iter().map(|page| member_values(page, "sessions", "session")).collect();
     let expected: Vec<Value> =
         [3].into_iter().chain((0..20).rev().filter(|at| *at != 3)).map(|at| json!(format!("s{at}"))).collect();
     assert_eq!(names, expected.chunks(7).collect::<Vec<_>>());
-    let entry = json!({"session": "s3", "events": 3, "first": parsed(&sent[3]), "latest": parsed(&again[1])});
+    let entry = json!({"session": "s3", "events": 3, "first": parse_event(&sent[3]), "latest": parse_event(&again[1])});
     assert_eq!(pages[0]["sessions"][0], entry);
     let later = [event("s0", 1).build()];
     relay.publish(&later);
     assert_eq!(
-        CursorStream::resume(&relay, "{}", pages[0]["cursor"].as_str().unwrap()).replay(),
-        replayed(&[], &later)
+        CursorStream::resume(&relay, "{}", pages[0]["cursor"].as_str().unwrap()).read_replay(),
+        replay_result(&[], &later)
     );
 }
 
 #[test]
 fn a_filtered_list_counts_only_matching_events() {
-    let relay = relay(&[]);
+    let relay = start_relay(&[]);
     let kind = |seq| if seq % 1000 == 500 { "attention.requested" } else { "tool.started" };
     let sent: Vec<String> = (0..3000).map(|seq| event("large", seq).kind(kind(seq)).build()).collect();
     sent.chunks(1000).for_each(|batch| relay.publish(batch));
     relay.publish(&[event("other", 0).build()]);
-    let entry = json!({"session": "large", "events": 3, "first": parsed(&sent[500]), "latest": parsed(&sent[2500])});
-    assert_eq!(pages(&relay, &[("filter", r#"{"type":"attention.*"}"#)])[0]["sessions"], json!([entry]));
-    let pages = pages(&relay, &[("session", "large"), ("filter", r#"{"type":"attention.requested"}"#), ("limit", "2")]);
+    let entry =
+        json!({"session": "large", "events": 3, "first": parse_event(&sent[500]), "latest": parse_event(&sent[2500])});
+    assert_eq!(fetch_all_pages(&relay, &[("filter", r#"{"type":"attention.*"}"#)])[0]["sessions"], json!([entry]));
+    let pages = fetch_all_pages(
+        &relay,
+        &[("session", "large"), ("filter", r#"{"type":"attention.requested"}"#), ("limit", "2")],
+    );
     assert_eq!(
-        pages.iter().map(|page| json!(column(page, "events", "seq"))).collect::<Value>(),
+        pages.iter().map(|page| json!(member_values(page, "events", "seq"))).collect::<Value>(),
         json!([[1500, 2500], [500]])
     );
 }
 
 #[test]
-fn pages_go_back_to_the_eviction_and_the_cursor_continues_without_a_hole() {
-    let relay = relay(&[("AEP_BUFFER", "10")]);
+fn pages_reach_the_oldest_retained_event_and_the_cursor_continues_without_a_gap() {
+    let relay = start_relay(&[("AEP_BUFFER", "10")]);
     let sent: Vec<String> = (0..14).map(|seq| event("a b", seq).build()).collect();
     relay.publish(&sent[..12]);
-    let pages = pages(&relay, &[("session", "a b"), ("limit", "4")]);
-    let seqs: Value = pages.iter().map(|page| json!([column(page, "events", "seq"), page["evicted"]])).collect();
+    let pages = fetch_all_pages(&relay, &[("session", "a b"), ("limit", "4")]);
+    let seqs: Value = pages.iter().map(|page| json!([member_values(page, "events", "seq"), page["evicted"]])).collect();
     assert_eq!(seqs, json!([[[8, 9, 10, 11], false], [[4, 5, 6, 7], false], [[2, 3], true]]));
     assert_eq!(pages[0]["last"], json!({"epoch": 0, "seq": 11}));
     relay.publish(&sent[12..]);
     let mut stream = CursorStream::resume(&relay, "{}", pages[0]["cursor"].as_str().unwrap());
-    assert_eq!(stream.replay(), replayed(&[], &sent[12..]));
+    assert_eq!(stream.read_replay(), replay_result(&[], &sent[12..]));
 }
 
 #[test]
 fn pages_are_limited_in_bytes_but_hold_at_least_one_item() {
-    let relay = relay(&[]);
+    let relay = start_relay(&[]);
     for (seq, bytes) in [(0, 1_200_000), (1, 400_000), (2, 400_000), (3, 400_000)] {
         let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(bytes));
         relay.publish(&[event("s", seq).data(&data).build()]);
         relay.publish(&[event(&format!("t{seq}"), 0).data(&data).build()]);
     }
-    let seqs: Value =
-        pages(&relay, &[("session", "s")]).iter().map(|page| json!(column(page, "events", "seq"))).collect();
+    let seqs: Value = fetch_all_pages(&relay, &[("session", "s")])
+        .iter()
+        .map(|page| json!(member_values(page, "events", "seq")))
+        .collect();
     assert_eq!(seqs, json!([[2, 3], [1], [0]]));
-    let names: Value = pages(&relay, &[]).iter().map(|page| json!(column(page, "sessions", "session"))).collect();
+    let names: Value =
+        fetch_all_pages(&relay, &[]).iter().map(|page| json!(member_values(page, "sessions", "session"))).collect();
     assert_eq!(names, json!([["t3"], ["s"], ["t2"], ["t1"], ["t0"]]));
 }
 
 #[test]
-fn the_capture_ceiling_applies_to_both_forms() {
-    let relay = relay(&[]);
+fn capture_ceiling_applies_to_session_lists_and_event_pages() {
+    let relay = start_relay(&[]);
     let sent = event("s", 0).capture("full").data(r#"{"text":"secret"}"#).build();
     relay.publish(&[&sent]);
     for target in ["/history?", "/history?session=s&"] {
@@ -113,9 +120,9 @@ fn the_capture_ceiling_applies_to_both_forms() {
 
 #[test]
 fn limit_0_gives_the_last_position_of_a_held_or_evicted_session() {
-    let relay = relay(&[("AEP_MAX_SESSIONS", "1")]);
+    let relay = start_relay(&[("AEP_MAX_SESSIONS", "1")]);
     relay.publish(&[event("gone", 7).epoch(2).build()]);
-    relay.publish(&[event("", 4).build(), unplaced("attention.routed", "").build()]);
+    relay.publish(&[event("", 4).build(), event_without_seq("attention.routed", "").build()]);
     for (session, last) in
         [("gone", json!({"epoch": 2, "seq": 7})), ("", json!({"epoch": 0, "seq": 4})), ("new", json!(null))]
     {
@@ -126,32 +133,32 @@ fn limit_0_gives_the_last_position_of_a_held_or_evicted_session() {
 
 #[test]
 fn invalid_parameters_get_400() {
-    let relay = relay(&[]);
+    let relay = start_relay(&[]);
     for query in ["limit=-1", "limit=ten", "before=x", "before=1-5", "session=s&before=1-2"] {
-        relay.get(&format!("/history?{query}")).expect_refusal(400, "bad-request");
+        relay.get(&format!("/history?{query}")).expect_error(400, "bad-request");
     }
-    relay.get("/history?filter=[]").expect_refusal(400, "invalid-filter");
+    relay.get("/history?filter=[]").expect_error(400, "invalid-filter");
     assert_eq!(relay.get("/history?limit=99999999999999999999999").json()["sessions"], json!([]));
 }
 
 #[test]
 fn more_requests_than_a_core_runs_at_once_are_all_answered() {
-    let relay = relay(&[("AEP_CORES", "1")]);
+    let relay = start_relay(&[("AEP_CORES", "1")]);
     relay.publish(&(0..1000).map(|seq| event("s", seq).build()).collect::<Vec<_>>());
     let ask = |_| {
         let mut http = Http::connect(&relay);
-        http.send(request("GET", &query("/history", &[("filter", r#"{"agent":"coder"}"#)]), &[], b""));
+        http.send(request("GET", &path_with_query("/history", &[("filter", r#"{"agent":"coder"}"#)]), &[], b""));
         http
     };
     // Every other client leaves without its response.
     for mut http in (0..40).map(ask).step_by(2).collect::<Vec<_>>() {
-        assert_eq!(http.response().json()["sessions"][0]["events"], 1000);
+        assert_eq!(http.read_response().json()["sessions"][0]["events"], 1000);
     }
 }
 
 #[test]
 fn history_responses_have_their_own_metric_label() {
-    let relay = relay(&[]);
+    let relay = start_relay(&[]);
     assert_eq!(relay.get("/history").status, 200);
     assert_eq!(relay.get("/history?limit=x").status, 400);
     // The gateway refuses this one before the protocol sees it.
@@ -165,13 +172,13 @@ fn history_responses_have_their_own_metric_label() {
 
 #[test]
 fn until_starts_the_pages_at_an_event_time() {
-    let relay = relay(&[]);
+    let relay = start_relay(&[]);
     let at = |minute: u64| format!("2026-03-01T12:{minute:02}:00Z");
-    let timed = |session, seq| event(session, seq).text("time", &at(seq)).build();
+    let timed = |session, seq| event(session, seq).string_field("time", &at(seq)).build();
     relay.publish(&[timed("early", 1), timed("early", 2), timed("early", 3), timed("late", 4)]);
-    assert_eq!(column(&pages(&relay, &[("until", &at(2))])[0], "sessions", "events"), [2]);
-    let pages = pages(&relay, &[("session", "early"), ("until", &at(2)), ("limit", "1")]);
-    assert_eq!(pages.iter().flat_map(|page| column(page, "events", "seq")).collect::<Vec<_>>(), [2, 1]);
+    assert_eq!(member_values(&fetch_all_pages(&relay, &[("until", &at(2))])[0], "sessions", "events"), [2]);
+    let pages = fetch_all_pages(&relay, &[("session", "early"), ("until", &at(2)), ("limit", "1")]);
+    assert_eq!(pages.iter().flat_map(|page| member_values(page, "events", "seq")).collect::<Vec<_>>(), [2, 1]);
 }
 
 #[test]
@@ -181,9 +188,9 @@ fn an_erasure_with_an_unknown_or_repeated_parameter_erases_nothing() {
     for more in
         ["seq=3", "session=b", "session=a", "%73ession=b", "since=", "dry-run", "%ff=1", "access_token=&access_token="]
     {
-        relay.request("DELETE", &format!("/history?session=a&{more}"), &[], b"").expect_refusal(400, "bad-request");
+        relay.request("DELETE", &format!("/history?session=a&{more}"), &[], b"").expect_error(400, "bad-request");
     }
-    assert_eq!(relay.count("sessions"), 2);
+    assert_eq!(relay.health_count("sessions"), 2);
     let response = relay.request("DELETE", "/history?access_token=sesame&session=a&", &[], b"");
     response.expect(200, r#"{"session":"a","erased":true}"#);
 }

@@ -14,38 +14,38 @@ const DISCOVERY: &str = concat!(
 );
 
 #[test]
-fn the_boot_line_tells_address_cores_and_posture() {
+fn boot_line_shows_address_cores_and_control_mode() {
     let open = Relay::start(|options| {
         options.env("AEP_CORES", 1);
     });
     let port = open.address().port();
     assert_eq!(
-        open.boot_line(),
+        open.startup_message(),
         format!("aep-relay on http://127.0.0.1:{port} (1 core, watch-only: set AEP_TOKEN to enable control)\n")
     );
     let guarded = Relay::start(|options| {
         options.token("sesame").env("AEP_CORES", 2);
     });
     let port = guarded.address().port();
-    assert_eq!(guarded.boot_line(), format!("aep-relay on http://127.0.0.1:{port} (2 cores, control enabled)\n"));
+    assert_eq!(guarded.startup_message(), format!("aep-relay on http://127.0.0.1:{port} (2 cores, control enabled)\n"));
     guarded.health();
     assert_eq!(guarded.stdout(), "", "one line and no more");
 }
 
 #[test]
 #[ignore = "needs IPv6"]
-fn the_loopback_of_ipv6_can_be_bound() {
-    require::present("IPv6", "enable it on loopback", std::net::TcpListener::bind("[::1]:0").ok());
+fn ipv6_loopback_can_be_bound() {
+    require::unwrap_or_explain("IPv6", "enable it on loopback", std::net::TcpListener::bind("[::1]:0").ok());
     let relay = Relay::start(|options| {
         options.env("AEP_HOST", "::1");
     });
-    assert!(relay.boot_line().starts_with("aep-relay on http://[::1]:"), "{}", relay.boot_line());
+    assert!(relay.startup_message().starts_with("aep-relay on http://[::1]:"), "{}", relay.startup_message());
     assert_eq!(relay.health()["ok"], true);
 }
 
 /// It is another way to write the loopback: nobody has to be warned of it.
 #[test]
-fn the_mapped_loopback_is_the_loopback() {
+fn ipv4_mapped_loopback_causes_no_warning() {
     let relay = Relay::start(|options| {
         options.env("AEP_HOST", "::ffff:127.0.0.1");
     });
@@ -55,20 +55,20 @@ fn the_mapped_loopback_is_the_loopback() {
 
 /// The boot line comes behind what is said at start, on another pipe.
 #[test]
-fn an_open_relay_says_whom_it_is_open_to() {
-    let open = Relay::plain();
+fn relay_without_a_token_warns_about_open_access() {
+    let open = Relay::start_default();
     wait_until("the line", || open.stderr().contains("any website open in a browser"));
     let mut guarded = Relay::start(|options| {
         options.token("sesame");
     });
-    assert!(guarded.term().success());
+    assert!(guarded.terminate().success());
     assert!(!guarded.stderr().contains("can publish and read"), "{}", guarded.stderr());
 }
 
 /// RFC 9110 §6.6.1. That every answer of every suite has one is checked where answers are read.
 #[test]
-fn answers_tell_the_time_of_day() {
-    let relay = Relay::plain();
+fn responses_have_a_current_date_header() {
+    let relay = Relay::start_default();
     let told = |response: &Response| httpdate::parse_http_date(&response.date).unwrap();
     let near = |response: Response| {
         let now = std::time::SystemTime::now();
@@ -80,10 +80,10 @@ fn answers_tell_the_time_of_day() {
     near(relay.request("HEAD", "/events", &[], b""));
     near(relay.post(event("s", 1).build()));
     near(Http::exchange(&relay, "nonsense\r\n\r\n").1);
-    near(Sse::send(&relay, &request("GET", "/stream", &[], b"")).1);
+    near(Sse::open_with_request(&relay, &request("GET", "/stream", &[], b"")).1);
     let mut upgrade = Http::connect(&relay);
     upgrade.send(upgrade_request(&relay, &[]));
-    near(upgrade.response_head());
+    near(upgrade.read_response_head());
 
     let first = told(&relay.get("/healthz"));
     wait_until("the time goes on", || told(&relay.get("/healthz")) > first);
@@ -93,41 +93,41 @@ fn answers_tell_the_time_of_day() {
     });
     let mut only = Http::connect(&full);
     only.expect_alive();
-    let refused = Http::connect(&full).response();
+    let refused = Http::connect(&full).read_response();
     assert_eq!(refused.status, 503);
     near(refused);
 }
 
 #[test]
-fn healthz_counts_what_lives() {
-    let relay = Relay::plain();
+fn healthz_counts_sessions_subscribers_and_connections() {
+    let relay = Relay::start_default();
     let health = relay.health();
     assert_eq!(health["ok"], true);
     assert_eq!((&health["sessions"], &health["subscribers"]), (&json!(0), &json!(0)));
     assert!(health["uptime_s"].is_number(), "{health}");
-    let connections = relay.count("connections");
+    let connections = relay.health_count("connections");
 
     relay.publish(&[event("a", 1).build(), event("b", 1).build(), event("a", 2).build()]);
     relay.publish(&[agent_event("agent.presence").build()]);
-    assert_eq!(relay.count("sessions"), 2);
+    assert_eq!(relay.health_count("sessions"), 2);
 
     let stream = Sse::open(&relay, "/stream");
-    let mut socket = Ws::consumer(&relay, "{}");
+    let mut socket = Ws::connect_consumer(&relay, "{}");
     socket.subscribe("second", r#""filter":{"agent":"x"}"#);
-    assert_eq!(relay.count("subscribers"), 3, "one stream and two subscriptions of one connection");
-    wait_until("the WebSocket is counted", || relay.count("connections") > connections);
-    socket.text(r#"{"type":"unsubscribe","id":"second"}"#);
-    assert_eq!(socket.json(), json!({"type": "unsubscribed", "id": "second"}));
-    assert_eq!(relay.count("subscribers"), 2);
+    assert_eq!(relay.health_count("subscribers"), 3, "one stream and two subscriptions of one connection");
+    wait_until("the WebSocket is counted", || relay.health_count("connections") > connections);
+    socket.send_text(r#"{"type":"unsubscribe","id":"second"}"#);
+    assert_eq!(socket.read_json(), json!({"type": "unsubscribed", "id": "second"}));
+    assert_eq!(relay.health_count("subscribers"), 2);
     drop(stream);
     socket.close();
-    wait_until("both consumers are forgotten", || relay.count("subscribers") == 0);
-    wait_until("the connections are forgotten", || relay.count("connections") <= connections);
+    wait_until("both consumers are forgotten", || relay.health_count("subscribers") == 0);
+    wait_until("the connections are forgotten", || relay.health_count("connections") <= connections);
 }
 
 #[test]
 fn discovery_is_the_documented_object_on_both_paths() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for target in ["/events", "/.well-known/aep", "/events?unknown=1"] {
         let response = relay.get(target);
         response.json();
@@ -152,27 +152,27 @@ fn head_answers_as_get_without_the_body() {
         ("/.well-known/aep", &authorized, DISCOVERY.len()),
     ] {
         http.send(request("HEAD", target, fields, b""));
-        let response = http.response_to_head();
+        let response = http.read_response_to_head_request();
         assert_eq!(response.status, 200, "{target}");
-        assert_eq!(response.field("content-type"), Some("application/json"));
-        assert_eq!(response.field("content-length"), Some(length.to_string().as_str()), "{target}");
+        assert_eq!(response.header("content-type"), Some("application/json"));
+        assert_eq!(response.header("content-length"), Some(length.to_string().as_str()), "{target}");
     }
     http.expect_alive();
     for target in ["/stream", "/socket", "/connections"] {
         http.send(request("HEAD", target, &authorized, b""));
-        let response = http.response_to_head();
+        let response = http.read_response_to_head_request();
         assert_eq!(response.status, 405, "{target}");
-        assert!(response.list("allow").contains(&"get".to_owned()));
+        assert!(response.header_list("allow").contains(&"get".to_owned()));
     }
     http.expect_alive();
 }
 
 #[test]
-fn unknown_paths_and_methods_are_told_apart() {
-    let relay = Relay::plain();
+fn unknown_paths_and_wrong_methods_get_different_errors() {
+    let relay = Relay::start_default();
     for target in ["/", "/event", "/events/", "/Events", "/healthz/x", "/stream2", "/.well-known", "//events"] {
-        relay.get(target).expect_refusal(404, "not-found");
-        relay.request("OPTIONS", target, &[], b"").expect_refusal(404, "not-found");
+        relay.get(target).expect_error(404, "not-found");
+        relay.request("OPTIONS", target, &[], b"").expect_error(404, "not-found");
     }
     for (method, target, allowed) in [
         ("DELETE", "/events", &["get", "post", "head"][..]),
@@ -186,32 +186,32 @@ fn unknown_paths_and_methods_are_told_apart() {
         ("get", "/events", &["get", "post"]),
     ] {
         let response = relay.request(method, target, &[], b"");
-        response.expect_refusal(405, "method-not-allowed");
-        let allow = response.list("allow");
+        response.expect_error(405, "method-not-allowed");
+        let allow = response.header_list("allow");
         assert!(allowed.iter().all(|method| allow.contains(&(*method).to_owned())), "{method} {target}: {allow:?}");
         assert!(!allow.contains(&method.to_ascii_lowercase()) || method == "get", "{method} {target}: {allow:?}");
     }
 }
 
 #[test]
-fn an_absolute_target_is_the_same_resource() {
-    let relay = Relay::plain();
+fn absolute_form_request_target_is_accepted() {
+    let relay = Relay::start_default();
     assert_eq!(relay.get("http://relay.test/healthz?x=1").json()["ok"], true);
-    relay.get("http://relay.test/nowhere").expect_refusal(404, "not-found");
+    relay.get("http://relay.test/nowhere").expect_error(404, "not-found");
 }
 
 #[test]
-fn socket_without_an_upgrade_says_what_it_wants() {
-    let relay = Relay::plain();
+fn socket_request_without_upgrade_gets_426() {
+    let relay = Relay::start_default();
     let response = relay.get("/socket");
-    response.expect_refusal(426, "upgrade-required");
-    assert_eq!(response.field("upgrade").map(str::to_ascii_lowercase).as_deref(), Some("websocket"));
+    response.expect_error(426, "upgrade-required");
+    assert_eq!(response.header("upgrade").map(str::to_ascii_lowercase).as_deref(), Some("websocket"));
 }
 
 // ── the token ──
 
 #[test]
-fn the_token_is_asked_for_everywhere_but_on_healthz_and_preflights() {
+fn token_is_required_except_on_healthz_and_preflights() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -235,24 +235,24 @@ fn the_token_is_asked_for_everywhere_but_on_healthz_and_preflights() {
             &[("Authorization", "sesame")],
         ] {
             http.send(request(method, target, fields, b""));
-            let response = http.response();
+            let response = http.read_response();
             response.expect(401, r#"{"error":"unauthorized"}"#);
             response.json();
-            assert_eq!(response.field("www-authenticate"), Some("Bearer"), "{method} {target}");
-            assert_eq!(response.field("access-control-allow-origin"), Some("*"));
+            assert_eq!(response.header("www-authenticate"), Some("Bearer"), "{method} {target}");
+            assert_eq!(response.header("access-control-allow-origin"), Some("*"));
         }
     }
     for fields in [&[][..], &[("Authorization", "Bearer wrong")]] {
         http.send(request("GET", "/healthz", fields, b""));
-        http.response().expect(200, r#"{"ok":true}"#);
+        http.read_response().expect(200, r#"{"ok":true}"#);
     }
     http.send(request("OPTIONS", "/events", &[], b""));
-    assert_eq!(http.response().status, 204);
+    assert_eq!(http.read_response().status, 204);
     assert_eq!(relay.health()["sessions"], 0, "the authorized answer has the counts");
 }
 
 #[test]
-fn the_scheme_counts_in_any_case() {
+fn authorization_scheme_is_case_insensitive() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -296,7 +296,7 @@ fn token_is_accepted_in_the_query() {
     let post = request("POST", "/events?access_token=sesame", &[JSON], body.as_bytes());
     Http::exchange(&relay, post).1.expect(202, r#"{"accepted":1}"#);
 
-    Sse::send(&relay, &request("GET", "/stream?access_token=sesame", &[], b""));
+    Sse::open_with_request(&relay, &request("GET", "/stream?access_token=sesame", &[], b""));
     let mut http = Http::connect(&relay);
     http.send(
         format!("GET /socket?access_token=sesame HTTP/1.1\r\nHost: r\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {KEY}\r\n\r\n"),
@@ -305,7 +305,7 @@ fn token_is_accepted_in_the_query() {
 }
 
 #[test]
-fn the_token_appears_nowhere() {
+fn token_never_appears_in_output() {
     let mut relay = Relay::start(|options| {
         options.token("marker-6d1f").env("AEP_LOG", "trace");
     });
@@ -322,9 +322,9 @@ fn the_token_appears_nowhere() {
         answers.extend(Http::exchange(&relay, bytes).1.body);
     }
     let mut socket = Ws::connect(&relay);
-    socket.text(r#"{"type":"hello","role":"no such","versions":["0.1"]}"#);
-    answers.extend(socket.message().into_bytes());
-    relay.term();
+    socket.send_text(r#"{"type":"hello","role":"no such","versions":["0.1"]}"#);
+    answers.extend(socket.read_text().into_bytes());
+    relay.terminate();
     for (place, text) in
         [("an answer", String::from_utf8(answers).unwrap()), ("stdout", relay.stdout()), ("stderr", relay.stderr())]
     {
@@ -335,8 +335,8 @@ fn the_token_appears_nowhere() {
 // ── browsers ──
 
 #[test]
-fn every_answer_is_open_to_browsers_by_default() {
-    let relay = Relay::plain();
+fn every_response_allows_any_origin_by_default() {
+    let relay = Relay::start_default();
     let body = event("s", 1).build();
     let responses = [
         relay.get("/healthz"),
@@ -353,10 +353,11 @@ fn every_answer_is_open_to_browsers_by_default() {
         Http::exchange(&relay, "GET /healthz HTTP/2.0\r\n\r\n").1,
     ];
     for response in responses {
-        assert_eq!(response.field("access-control-allow-origin"), Some("*"), "{response:?}");
+        assert_eq!(response.header("access-control-allow-origin"), Some("*"), "{response:?}");
     }
-    let (_, head) = Sse::send(&relay, &request("GET", "/stream", &[("Origin", "https://any.example")], b""));
-    assert_eq!(head.field("access-control-allow-origin"), Some("*"));
+    let (_, head) =
+        Sse::open_with_request(&relay, &request("GET", "/stream", &[("Origin", "https://any.example")], b""));
+    assert_eq!(head.header("access-control-allow-origin"), Some("*"));
 }
 
 #[test]
@@ -372,13 +373,13 @@ fn a_preflight_allows_what_the_clients_of_the_relay_send() {
         ];
         let (mut http, response) = Http::exchange(&relay, request("OPTIONS", target, &fields, b""));
         assert_eq!((response.status, response.body.as_slice()), (204, &b""[..]), "{target}");
-        assert_eq!(response.field("content-length").unwrap_or("0"), "0");
-        assert_eq!(response.field("access-control-allow-origin"), Some("*"));
-        assert_eq!(response.field("access-control-allow-credentials"), None);
-        let methods = response.list("access-control-allow-methods");
+        assert_eq!(response.header("content-length").unwrap_or("0"), "0");
+        assert_eq!(response.header("access-control-allow-origin"), Some("*"));
+        assert_eq!(response.header("access-control-allow-credentials"), None);
+        let methods = response.header_list("access-control-allow-methods");
         assert!(methods.contains(&"get".to_owned()), "{methods:?}");
         assert!(target != "/events" || methods.contains(&"post".to_owned()), "{methods:?}");
-        let mut headers = response.list("access-control-allow-headers");
+        let mut headers = response.header_list("access-control-allow-headers");
         headers.sort();
         assert_eq!(
             headers,
@@ -392,7 +393,7 @@ fn a_preflight_allows_what_the_clients_of_the_relay_send() {
                 "last-event-id"
             ]
         );
-        let age: u64 = response.field("access-control-max-age").expect("a max-age").parse().unwrap();
+        let age: u64 = response.header("access-control-max-age").expect("a max-age").parse().unwrap();
         assert!(age > 0);
         http.expect_alive();
     }
@@ -410,8 +411,8 @@ fn configured_origins_are_echoed_and_others_are_not() {
     for (method, target) in [("GET", "/events"), ("GET", "/nowhere"), ("OPTIONS", "/stream"), ("POST", "/events")] {
         for origin in ["https://good.example", "http://localhost:3000"] {
             let response = ask(method, target, Some(origin));
-            assert_eq!(response.field("access-control-allow-origin"), Some(origin), "{method} {target}");
-            assert!(response.list("vary").contains(&"origin".to_owned()), "{response:?}");
+            assert_eq!(response.header("access-control-allow-origin"), Some(origin), "{method} {target}");
+            assert!(response.header_list("vary").contains(&"origin".to_owned()), "{response:?}");
         }
         for origin in [
             None,
@@ -425,19 +426,19 @@ fn configured_origins_are_echoed_and_others_are_not() {
             Some("null"),
         ] {
             let response = ask(method, target, origin);
-            assert_eq!(response.field("access-control-allow-origin"), None, "{method} {target} {origin:?}");
+            assert_eq!(response.header("access-control-allow-origin"), None, "{method} {target} {origin:?}");
         }
     }
     let good = [("Origin", "https://good.example")];
-    let (_, head) = Sse::send(&relay, &request("GET", "/stream", &good, b""));
-    assert_eq!(head.field("access-control-allow-origin"), Some("https://good.example"));
-    assert!(head.list("vary").contains(&"origin".to_owned()));
+    let (_, head) = Sse::open_with_request(&relay, &request("GET", "/stream", &good, b""));
+    assert_eq!(head.header("access-control-allow-origin"), Some("https://good.example"));
+    assert!(head.header_list("vary").contains(&"origin".to_owned()));
 }
 
 /// A page's request is sent before its browser asks whether it may read the answer: what it would change has to be
 /// refused.
 #[test]
-fn a_foreign_page_cannot_change_anything() {
+fn request_from_an_unlisted_origin_cannot_change_anything() {
     let relay = Relay::start(|options| {
         options.env("AEP_ORIGINS", "https://good.example").token("sesame");
     });
@@ -460,30 +461,30 @@ fn a_foreign_page_cannot_change_anything() {
             let response = from(method, target, origins);
             assert_eq!(response.status, 403, "{method} {target} {origins:?}: {response:?}");
             assert_eq!(response.json()["error"], "forbidden-origin");
-            assert_eq!(response.field("access-control-allow-origin"), None);
+            assert_eq!(response.header("access-control-allow-origin"), None);
         }
         for method in ["GET", "HEAD"] {
             let mut http = Http::connect(&relay);
             let fields: Vec<_> = origins.iter().map(|origin| ("Origin", *origin)).collect();
             http.send(request(method, "/healthz", &fields, b""));
-            assert_eq!(http.response_head().status, 200, "{origins:?} may ask, and not read");
+            assert_eq!(http.read_response_head().status, 200, "{origins:?} may ask, and not read");
         }
     }
     // Before the token: who may not ask at all learns nothing of tokens.
     let evil = [JSON, ("Origin", "https://evil.test")];
     assert_eq!(Http::exchange(&relay, request("POST", "/events", &evil, b"{}")).1.status, 403);
-    assert_eq!(relay.count("sessions"), 0, "nothing was ingested");
+    assert_eq!(relay.health_count("sessions"), 0, "nothing was ingested");
     from("POST", "/events", &["https://good.example"]).expect(202, r#"{"accepted":1}"#);
     from("POST", "/events", &[]).expect(202, r#"{"accepted":1}"#);
 
-    let open = Relay::plain();
+    let open = Relay::start_default();
     let any = [JSON, ("Origin", "https://any.example")];
     open.request("POST", "/events", &any, sent.as_bytes()).expect(202, r#"{"accepted":1}"#);
 }
 
 /// DNS rebinding: the page's own name resolves to the relay, which is then of the page's origin.
 #[test]
-fn with_hosts_named_a_request_for_another_host_is_misdirected() {
+fn request_for_an_unlisted_host_gets_421() {
     let relay = Relay::start(|options| {
         options.env("AEP_HOSTS", "relay.example, localhost").token("sesame");
     });
@@ -501,11 +502,11 @@ fn with_hosts_named_a_request_for_another_host_is_misdirected() {
         ("GET", "http://evil.test/healthz"),
     ] {
         let host = if target.starts_with("http") { "localhost" } else { "evil.test:8787" };
-        ask(method, target, host).expect_refusal(421, "misdirected");
+        ask(method, target, host).expect_error(421, "misdirected");
     }
     let upgrade = String::from_utf8(upgrade_request(&relay, &[])).unwrap();
     assert!(upgrade.contains("Host: relay.test\r\n"));
-    Ws::refused(&relay, &upgrade).expect_refusal(421, "misdirected");
+    Ws::expect_upgrade_rejected(&relay, &upgrade).expect_error(421, "misdirected");
     let own = upgrade.replace("Host: relay.test", "Host: localhost:8787");
     let mut http = Http::connect(&relay);
     http.send(own);
@@ -517,7 +518,7 @@ fn with_hosts_named_a_request_for_another_host_is_misdirected() {
     }
     ask("GET", "http://relay.example/healthz", "evil.test").expect(200, r#"{"ok":true}"#);
     for host in ["", "127.0.0.2", "[::1]", "relay.example.evil.test", "relay.example."] {
-        ask("GET", "/healthz", host).expect_refusal(421, "misdirected");
+        ask("GET", "/healthz", host).expect_error(421, "misdirected");
     }
     let (_, without) = Http::exchange(&relay, "GET /healthz HTTP/1.0\r\n\r\n");
     without.expect(200, r#"{"ok":true}"#);
@@ -527,7 +528,7 @@ fn with_hosts_named_a_request_for_another_host_is_misdirected() {
 
 #[test]
 fn the_protocol_version_is_negotiated_by_header() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for version in ["0.1", "0.2", "0.99"] {
         let body = event("s", 1).build();
         let response = relay.request("POST", "/events", &[JSON, ("AEP-Version", version)], body.as_bytes());
@@ -539,12 +540,12 @@ fn the_protocol_version_is_negotiated_by_header() {
         response.expect(426, r#"{"versions":["0.1"]}"#);
         response.json();
     }
-    assert_eq!(relay.count("sessions"), 1);
+    assert_eq!(relay.health_count("sessions"), 1);
 }
 
 #[test]
-fn only_the_two_content_types_pass() {
-    let relay = Relay::plain();
+fn only_json_and_ndjson_content_types_are_accepted() {
+    let relay = Relay::start_default();
     for kind in [
         "application/json",
         "application/json; charset=utf-8",
@@ -568,9 +569,9 @@ fn only_the_two_content_types_pass() {
         &[JSON, ("Content-Encoding", "br")],
         &[NDJSON, ("Content-Encoding", "identity, zstd")],
     ] {
-        relay.request("POST", "/events", fields, body.as_bytes()).expect_refusal(415, "unsupported-media-type");
+        relay.request("POST", "/events", fields, body.as_bytes()).expect_error(415, "unsupported-media-type");
     }
-    assert_eq!(relay.count("sessions"), 1);
+    assert_eq!(relay.health_count("sessions"), 1);
     let fields = [JSON, ("Content-Encoding", "identity")];
     assert_eq!(relay.request("POST", "/events", &fields, body.as_bytes()).status, 202);
 }
@@ -595,9 +596,9 @@ fn a_body_may_be_as_large_as_the_limit_and_no_larger() {
     };
     relay.post(padded(1000)).expect(202, r#"{"accepted":1}"#);
     Http::exchange(&relay, chunked(&padded(1000))).1.expect(202, r#"{"accepted":1}"#);
-    let detail = relay.post(padded(1001)).expect_refusal(413, "payload-too-large");
+    let detail = relay.post(padded(1001)).expect_error(413, "payload-too-large");
     assert!(detail["detail"].as_str().unwrap().contains("AEP_MAX_BODY"), "the detail names the limit: {detail}");
-    Http::exchange(&relay, chunked(&padded(1001))).1.expect_refusal(413, "payload-too-large");
+    Http::exchange(&relay, chunked(&padded(1001))).1.expect_error(413, "payload-too-large");
 }
 
 #[test]
@@ -610,7 +611,7 @@ fn a_batch_may_be_as_long_as_the_limit_and_no_longer() {
     let mut http = Http::connect(&relay);
     let refusal = |http: &mut Http, body: &str| {
         http.send(request("POST", "/events", &[NDJSON], body.as_bytes()));
-        http.response().expect_refusal(413, "too-many-events")
+        http.read_response().expect_error(413, "too-many-events")
     };
     let detail = refusal(&mut http, &lines.join("\n"));
     assert!(detail["detail"].as_str().unwrap().contains("AEP_MAX_BATCH"), "{detail}");
@@ -620,7 +621,7 @@ fn a_batch_may_be_as_long_as_the_limit_and_no_longer() {
 }
 
 #[test]
-fn faults_answer_in_the_documented_order() {
+fn errors_take_precedence_in_the_documented_order() {
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", 2000).env("AEP_MAX_BATCH", 4);
     });
@@ -635,22 +636,22 @@ fn faults_answer_in_the_documented_order() {
 
     let text = ("Content-Type", "text/plain");
     let (_, syntax) = Http::exchange(&relay, "DELETE /nowhere HTTP/1.1\r\n\r\n");
-    syntax.expect_refusal(400, "bad-request");
-    ask("DELETE", "/nowhere", &[bad_version], &large).expect_refusal(404, "not-found");
-    ask("DELETE", "/events", &[bad_version, text], "").expect_refusal(405, "method-not-allowed");
+    syntax.expect_error(400, "bad-request");
+    ask("DELETE", "/nowhere", &[bad_version], &large).expect_error(404, "not-found");
+    ask("DELETE", "/events", &[bad_version, text], "").expect_error(405, "method-not-allowed");
     ask("POST", "/events", &[bad_version, text], &large).expect(401, r#"{"error":"unauthorized"}"#);
     ask("POST", "/events", &[authorized, bad_version, text], &large).expect(426, r#"{"versions":["0.1"]}"#);
-    ask("POST", "/events", &[authorized, text], &large).expect_refusal(415, "unsupported-media-type");
-    ask("POST", "/events", &[authorized, NDJSON], &"\n1".repeat(1001)).expect_refusal(413, "payload-too-large");
-    ask("POST", "/events", &[authorized, NDJSON], "1\n2\n3\n4\n5").expect_refusal(413, "too-many-events");
+    ask("POST", "/events", &[authorized, text], &large).expect_error(415, "unsupported-media-type");
+    ask("POST", "/events", &[authorized, NDJSON], &"\n1".repeat(1001)).expect_error(413, "payload-too-large");
+    ask("POST", "/events", &[authorized, NDJSON], "1\n2\n3\n4\n5").expect_error(413, "too-many-events");
 
     let lines = |lines: &[&str]| ask("POST", "/events", &[authorized, NDJSON], &lines.join("\n"));
-    assert_eq!(lines(&[&good, &command, "{"]).expect_refusal(403, "control-requires-duplex")["line"], 2);
-    assert_eq!(lines(&[&good, "{", &command]).expect_refusal(400, "invalid-json")["line"], 2);
-    assert_eq!(lines(&[&good, "{}", "{"]).expect_refusal(400, "invalid-event")["line"], 2);
+    assert_eq!(lines(&[&good, &command, "{"]).expect_error(403, "control-requires-duplex")["line"], 2);
+    assert_eq!(lines(&[&good, "{", &command]).expect_error(400, "invalid-json")["line"], 2);
+    assert_eq!(lines(&[&good, "{}", "{"]).expect_error(400, "invalid-event")["line"], 2);
     let invalid_command = crate::support::command("control.cancel", "s").field("seq", "1").build();
-    assert_eq!(lines(&[&invalid_command]).expect_refusal(400, "invalid-event")["line"], 1);
-    assert_eq!(relay.count("sessions"), 0);
+    assert_eq!(lines(&[&invalid_command]).expect_error(400, "invalid-event")["line"], 1);
+    assert_eq!(relay.health_count("sessions"), 0);
 
     for target in ["/stream?filter=x&from=x&capture=x", "/stream?from=x", "/stream?capture=x"] {
         ask("GET", target, &[], "").expect(401, r#"{"error":"unauthorized"}"#);

@@ -16,15 +16,15 @@ const HEALTH: &str = "GET /healthz HTTP/1.1\r\nHost: r\r\n\r\n";
 fn expect_malformed(relay: &Relay, bytes: &str) {
     let mut http = Http::connect(relay);
     http.send(format!("{bytes}{HEALTH}"));
-    let response = http.response();
+    let response = http.read_response();
     assert_eq!(response.status, 400, "400 expected for {bytes:?}: {response:?}");
-    response.expect_refusal(400, "bad-request");
-    http.expect_gone();
+    response.expect_error(400, "bad-request");
+    http.expect_close_or_reset();
 }
 
 #[test]
-fn every_line_of_a_head_ends_in_cr_lf() {
-    let relay = Relay::plain();
+fn request_head_lines_must_end_in_cr_lf() {
+    let relay = Relay::start_default();
     for bytes in [
         "GET /x\nHost: a\r\nContent-Length: 5\r\n\r\nhello",
         "GET /healthz HTTP/1.1\nHost: a\r\n\r\n",
@@ -40,8 +40,8 @@ fn every_line_of_a_head_ends_in_cr_lf() {
 }
 
 #[test]
-fn no_field_is_born_from_a_lone_cr_or_a_fold() {
-    let relay = Relay::plain();
+fn lone_cr_or_folded_header_is_rejected() {
+    let relay = Relay::start_default();
     for bytes in [
         "POST /events HTTP/1.1\r\nHost: r\r\nX-Abc: \rxTransfer-Encoding: chunked\r\n\r\n1\r\nA\r\n0\r\n\r\n",
         "POST /events HTTP/1.1\r\nHost: r\r\nTransfer-Encoding:\r\n chunked\r\n\r\n0\r\n\r\n",
@@ -55,7 +55,7 @@ fn no_field_is_born_from_a_lone_cr_or_a_fold() {
 
 #[test]
 fn malformed_lines_are_refused() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for bytes in [
         "GET /healthz HTTP/1.1\r\nHost : r\r\n\r\n",
         "GET /healthz HTTP/1.1\r\nHost: r\r\nNo colon here\r\n\r\n",
@@ -79,7 +79,7 @@ fn malformed_lines_are_refused() {
 
 #[test]
 fn the_value_of_host_is_not_examined() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for host in ["", "relay.test:99999", "a b", "[::1", "*"] {
         let (mut http, response) = Http::exchange(&relay, format!("GET /healthz HTTP/1.1\r\nHost: {host}\r\n\r\n"));
         assert_eq!(response.status, 200, "{host:?}");
@@ -88,8 +88,8 @@ fn the_value_of_host_is_not_examined() {
 }
 
 #[test]
-fn a_body_of_doubtful_length_is_refused() {
-    let relay = Relay::plain();
+fn ambiguous_body_length_is_rejected() {
+    let relay = Relay::start_default();
     for fields in [
         "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n",
         "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n",
@@ -125,7 +125,7 @@ fn a_body_of_doubtful_length_is_refused() {
 
 #[test]
 fn broken_chunks_are_refused() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for body in [
         "g\r\nhello\r\n0\r\n\r\n",
         "\r\nhello\r\n0\r\n\r\n",
@@ -151,7 +151,7 @@ fn broken_chunks_are_refused() {
 
 #[test]
 fn well_formed_chunks_make_one_body() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let body = event("s", 1).build();
     let (first, second) = body.split_at(1);
     let length = second.len();
@@ -171,8 +171,8 @@ fn well_formed_chunks_make_one_body() {
 }
 
 #[test]
-fn what_surrounds_the_chunks_is_bounded() {
-    let relay = Relay::plain();
+fn chunk_extensions_and_trailers_are_limited_in_size() {
+    let relay = Relay::start_default();
     let before = relay.resident_kib();
     let head = format!("{POST_HEAD}Transfer-Encoding: chunked\r\n\r\n");
     for endless in [
@@ -183,66 +183,66 @@ fn what_surrounds_the_chunks_is_bounded() {
     ] {
         let mut http = Http::connect(&relay);
         http.send_if_open(format!("{head}{endless}"));
-        http.response().expect_refusal(400, "bad-request");
+        http.read_response().expect_error(400, "bad-request");
     }
     let mut http = Http::connect(&relay);
     http.send_if_open("\r\n".repeat(100_000));
-    http.response().expect_refusal(400, "bad-request");
+    http.read_response().expect_error(400, "bad-request");
     let grown = relay.resident_kib().saturating_sub(before);
     assert!(grown < 8 * 1024, "{grown} KiB kept of 32 MiB of framing");
 }
 
 #[test]
-fn a_body_nobody_asked_for_does_not_shift_what_follows() {
-    let relay = Relay::plain();
+fn unexpected_body_does_not_corrupt_the_next_request() {
+    let relay = Relay::start_default();
     let chunked = "Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
     for body in ["Content-Length: 5\r\n\r\nhello", chunked] {
         for line in ["GET /healthz", "GET /events", "OPTIONS /events", "POST /nowhere", "GET /socket", "DELETE /events"]
         {
             let mut http = Http::connect(&relay);
             http.send(format!("{line} HTTP/1.1\r\nHost: r\r\n{body}"));
-            if http.response().status < 400 { http.expect_alive() } else { http.expect_end() }
+            if http.read_response().status < 400 { http.expect_alive() } else { http.expect_clean_close() }
         }
     }
 }
 
 #[test]
 fn other_versions_of_http_are_refused() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for version in ["HTTP/2.0", "HTTP/3.0", "HTTP/0.9"] {
         let mut http = Http::connect(&relay);
         http.send(format!("GET /healthz {version}\r\nHost: r\r\n\r\n{HEALTH}"));
-        let response = http.response();
+        let response = http.read_response();
         assert_eq!(response.status, 505, "{version}: {response:?}");
         assert!(response.json()["error"].is_string());
-        http.expect_gone();
+        http.expect_close_or_reset();
     }
 }
 
 #[test]
 fn http_1_0_is_answered_and_closed() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let (mut http, response) = Http::exchange(&relay, "GET /healthz HTTP/1.0\r\n\r\n");
     assert_eq!(response.status, 200);
-    assert!(response.field("content-length").is_some());
-    http.expect_end();
+    assert!(response.header("content-length").is_some());
+    http.expect_clean_close();
     let body = event("s", 1).build();
     let head =
         format!("POST /events HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n", body.len());
     let (mut http, response) = Http::exchange(&relay, format!("{head}{body}"));
     response.expect(202, r#"{"accepted":1}"#);
-    http.expect_end();
+    http.expect_clean_close();
 }
 
 #[test]
 fn connection_close_is_obeyed() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for value in ["close", "Close", "keep-alive, close"] {
         let mut http = Http::connect(&relay);
         http.send(format!("GET /healthz HTTP/1.1\r\nHost: r\r\nConnection: {value}\r\n\r\n"));
-        let response = http.response();
-        assert!(response.status == 200 && response.closes(), "{response:?}");
-        http.expect_end();
+        let response = http.read_response();
+        assert!(response.status == 200 && response.closes_connection(), "{response:?}");
+        http.expect_clean_close();
     }
 }
 
@@ -264,8 +264,8 @@ fn refusal_closes_the_connection_only_if_the_body_was_not_read() {
         (415, request("POST", "/events", &[token], b"{}")),
     ] {
         let (mut http, response) = Http::exchange(&relay, bytes);
-        assert_eq!((response.status, response.closes()), (status, true));
-        http.expect_end();
+        assert_eq!((response.status, response.closes_connection()), (status, true));
+        http.expect_clean_close();
     }
     for (status, bytes) in [
         (413, request("POST", "/events", &[token, ndjson], b"{}\n{}")),
@@ -279,16 +279,16 @@ fn refusal_closes_the_connection_only_if_the_body_was_not_read() {
         (200, request("GET", "/events", &[token], b"a body nobody asked for")),
     ] {
         http.send(&bytes);
-        let response = http.response();
+        let response = http.read_response();
         assert_eq!(response.status, status, "{}: {response:?}", String::from_utf8_lossy(&bytes));
-        assert!(!response.closes(), "{status} closes: {}", String::from_utf8_lossy(&bytes));
+        assert!(!response.closes_connection(), "{status} closes: {}", String::from_utf8_lossy(&bytes));
         http.expect_alive();
     }
 }
 
 #[test]
-fn pipelined_requests_are_answered_in_order_however_they_are_cut() {
-    let relay = Relay::plain();
+fn pipelined_requests_are_answered_in_order_however_they_are_split() {
+    let relay = Relay::start_default();
     let body = event("s", 1).build();
     let post = request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
     let chunked = format!("{POST_HEAD}Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len());
@@ -302,15 +302,15 @@ fn pipelined_requests_are_answered_in_order_however_they_are_cut() {
     bytes.extend(&post);
     let check = |http: &mut Http| {
         for status in [202, 404, 400, 202] {
-            assert_eq!(http.response().status, status);
+            assert_eq!(http.read_response().status, status);
         }
-        assert_eq!(http.response_to_head().status, 200);
-        assert_eq!(http.response().status, 204);
-        assert_eq!(http.response().status, 202);
+        assert_eq!(http.read_response_to_head_request().status, 200);
+        assert_eq!(http.read_response().status, 204);
+        assert_eq!(http.read_response().status, 202);
     };
     let mut http = Http::connect(&relay);
     for at in 0..bytes.len() {
-        http.send_cut(&bytes, at);
+        http.send_split(&bytes, at);
         check(&mut http);
     }
     http.send_bytewise(&bytes);
@@ -320,20 +320,20 @@ fn pipelined_requests_are_answered_in_order_however_they_are_cut() {
 
 /// RFC 9112 §2.2: old clients end a body with a line break that belongs to nothing.
 #[test]
-fn one_empty_line_before_a_request_is_passed_over() {
-    let relay = Relay::plain();
+fn one_empty_line_before_a_request_is_ignored() {
+    let relay = Relay::start_default();
     let body = event("s", 1).build();
     let post = request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
     let bytes = [b"\r\n", &post[..], b"\r\n", HEALTH.as_bytes(), b"\r\n", HEALTH.as_bytes()].concat();
     let check = |http: &mut Http| {
         for status in [202, 200, 200] {
-            assert_eq!(http.response().status, status);
+            assert_eq!(http.read_response().status, status);
         }
     };
     // In front of the first request of a connection, between pipelined ones, and at the beginning of a later one.
     for at in 0..bytes.len() {
         let mut http = Http::connect(&relay);
-        http.send_cut(&bytes, at);
+        http.send_split(&bytes, at);
         check(&mut http);
         http.send(&bytes);
         check(&mut http);
@@ -348,7 +348,7 @@ fn one_empty_line_before_a_request_is_passed_over() {
 
 #[test]
 fn a_long_pipeline_is_answered_to_the_end() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut http = Http::connect(&relay);
     let writer = http.stream().try_clone().unwrap();
     let sender = std::thread::spawn(move || {
@@ -356,38 +356,38 @@ fn a_long_pipeline_is_answered_to_the_end() {
         (0..50).for_each(|_| (&writer).write_all(batch.as_bytes()).unwrap());
     });
     for _ in 0..5000 {
-        assert_eq!(http.response().status, 200);
+        assert_eq!(http.read_response().status, 200);
     }
     sender.join().unwrap();
     http.expect_alive();
 }
 
 #[test]
-fn an_answer_still_comes_when_the_client_has_ended_its_side() {
-    let relay = Relay::plain();
+fn half_closed_client_still_gets_its_response() {
+    let relay = Relay::start_default();
     let body = event("s", 1).build();
     let mut http = Http::connect(&relay);
     http.send(request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes()));
-    http.finish();
-    http.response().expect(202, r#"{"accepted":1}"#);
-    http.expect_end();
+    http.shutdown_write();
+    http.read_response().expect(202, r#"{"accepted":1}"#);
+    http.expect_clean_close();
 
     let mut http = Http::connect(&relay);
     for _ in 0..20 {
         http.send(request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes()));
         http.send(HEALTH);
     }
-    http.finish();
+    http.shutdown_write();
     for _ in 0..20 {
-        http.response().expect(202, r#"{"accepted":1}"#);
-        assert_eq!(http.response().status, 200);
+        http.read_response().expect(202, r#"{"accepted":1}"#);
+        assert_eq!(http.read_response().status, 200);
     }
-    http.expect_end();
+    http.expect_clean_close();
 }
 
 #[test]
-fn a_body_cut_off_ingests_nothing() {
-    let relay = Relay::plain();
+fn truncated_body_ingests_nothing() {
+    let relay = Relay::start_default();
     let ndjson = "POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/x-ndjson\r\n";
     let first = event("cut", 1).build();
     for (head, body) in [
@@ -397,45 +397,45 @@ fn a_body_cut_off_ingests_nothing() {
     ] {
         let mut http = Http::connect(&relay);
         http.send(format!("{head}{body}"));
-        http.finish();
+        http.shutdown_write();
         // Whether the relay still says 400 or just goes is its own choice; it never says 202.
         assert!(!String::from_utf8_lossy(&http.read_to_end()).contains(" 202 "));
     }
-    assert_eq!(relay.count("sessions"), 0);
+    assert_eq!(relay.health_count("sessions"), 0);
 }
 
 // ── Expect ──
 
 #[test]
 fn a_client_that_waits_for_continue_gets_it() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let body = event("s", 1).build();
     for expect in ["100-continue", "100-Continue"] {
         let mut http = Http::connect(&relay);
         http.send(format!("{POST_HEAD}Expect: {expect}\r\nContent-Length: {}\r\n\r\n", body.len()));
-        let interim = http.response();
+        let interim = http.read_response();
         assert_eq!((interim.status, interim.fields.len()), (100, 0), "{interim:?}");
         http.send(&body);
-        http.response().expect(202, r#"{"accepted":1}"#);
+        http.read_response().expect(202, r#"{"accepted":1}"#);
         http.expect_alive();
     }
     let mut http = Http::connect(&relay);
     http.send(format!("{POST_HEAD}Expect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"));
-    assert_eq!(http.response().status, 100);
+    assert_eq!(http.read_response().status, 100);
     http.send(format!("{:x}\r\n{body}\r\n0\r\n\r\n", body.len()));
-    http.response().expect(202, r#"{"accepted":1}"#);
+    http.read_response().expect(202, r#"{"accepted":1}"#);
     http.expect_alive();
 }
 
 #[test]
-fn a_body_that_comes_unasked_works_once() {
-    let relay = Relay::plain();
+fn body_sent_without_waiting_for_100_continue_is_ingested_once() {
+    let relay = Relay::start_default();
     let body = event("s", 1).build();
     let mut http = Http::connect(&relay);
     http.send(format!("{POST_HEAD}Expect: 100-continue\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
-    let mut response = http.response();
+    let mut response = http.read_response();
     if response.status == 100 {
-        response = http.response();
+        response = http.read_response();
     }
     response.expect(202, r#"{"accepted":1}"#);
     http.expect_alive();
@@ -461,7 +461,7 @@ fn a_client_that_waits_for_continue_gets_a_refusal_at_once() {
         assert_eq!(response.status, status, "{head}");
         assert!(response.json()["error"].is_string() || status == 426);
         if status == 417 {
-            response.expect_refusal(417, "expectation-failed");
+            response.expect_error(417, "expectation-failed");
         }
     }
 }
@@ -469,7 +469,7 @@ fn a_client_that_waits_for_continue_gets_a_refusal_at_once() {
 // ── bounds ──
 
 #[test]
-fn an_oversize_upload_can_read_its_refusal() {
+fn client_with_an_oversize_upload_can_read_the_error_response() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 1000);
     });
@@ -483,17 +483,17 @@ fn an_oversize_upload_can_read_its_refusal() {
         // The whole upload is written before anything is read: a reset under it would fail the write or the read.
         let mut http = Http::connect(&relay);
         http.send(bytes);
-        http.response().expect_refusal(413, "payload-too-large");
+        http.read_response().expect_error(413, "payload-too-large");
     }
     // And the refusal does not wait for the upload.
     let mut http = Http::connect(&relay);
     http.send(format!("{POST_HEAD}Content-Length: 100000000000\r\n\r\nx"));
-    http.response().expect_refusal(413, "payload-too-large");
+    http.read_response().expect_error(413, "payload-too-large");
 }
 
 #[test]
-fn heads_are_bounded() {
-    let relay = Relay::plain();
+fn request_heads_are_limited_in_size() {
+    let relay = Relay::start_default();
     let limit = 64 * 1024;
     let fixed = "GET /healthz HTTP/1.1\r\nHost: r\r\nX-Pad: \r\n\r\n".len();
     let padded =
@@ -501,30 +501,30 @@ fn heads_are_bounded() {
     let (mut http, response) = Http::exchange(&relay, padded(limit));
     assert_eq!(response.status, 200, "a head at the limit");
     http.expect_alive();
-    Http::exchange(&relay, padded(limit + 1)).1.expect_refusal(431, "head-too-large");
-    Http::exchange(&relay, padded(4 * limit)).1.expect_refusal(431, "head-too-large");
+    Http::exchange(&relay, padded(limit + 1)).1.expect_error(431, "head-too-large");
+    Http::exchange(&relay, padded(4 * limit)).1.expect_error(431, "head-too-large");
     let lines = "GET /healthz HTTP/1.1\r\nHost: r\r\n".to_owned() + &"X-A: b\r\n".repeat(20_000);
-    Http::exchange(&relay, lines).1.expect_refusal(431, "head-too-large");
+    Http::exchange(&relay, lines).1.expect_error(431, "head-too-large");
     let fields = |count: usize| format!("GET /healthz HTTP/1.1\r\nHost: r\r\n{}\r\n", "X-A: b\r\n".repeat(count - 1));
     assert_eq!(Http::exchange(&relay, fields(100)).1.status, 200);
-    let refused = Http::exchange(&relay, fields(101)).1.expect_refusal(431, "head-too-large");
+    let refused = Http::exchange(&relay, fields(101)).1.expect_error(431, "head-too-large");
     assert_eq!(refused["detail"], "the request has more than 100 header fields", "not the bytes are at fault");
     let target = "x".repeat(2 * limit);
-    Http::exchange(&relay, format!("GET /{target}")).1.expect_refusal(414, "uri-too-long");
+    Http::exchange(&relay, format!("GET /{target}")).1.expect_error(414, "uri-too-long");
     let (mut http, response) = Http::exchange(&relay, format!("GET /{target} HTTP/1.1\r\nHost: r\r\n\r\n"));
-    response.expect_refusal(414, "uri-too-long");
-    assert!(response.closes());
-    http.expect_gone();
+    response.expect_error(414, "uri-too-long");
+    assert!(response.closes_connection());
+    http.expect_close_or_reset();
 }
 
 #[test]
-fn a_megabyte_of_target_is_refused_without_being_kept() {
-    let relay = Relay::plain();
+fn megabyte_request_target_is_rejected_without_being_buffered() {
+    let relay = Relay::start_default();
     let before = relay.resident_kib();
     for _ in 0..8 {
         let mut http = Http::connect(&relay);
         http.send_if_open(format!("GET /stream?filter={} HTTP/1.1\r\nHost: r\r\n\r\n", "x".repeat(1 << 20)));
-        http.response().expect_refusal(414, "uri-too-long");
+        http.read_response().expect_error(414, "uri-too-long");
     }
     let grown = relay.resident_kib().saturating_sub(before);
     assert!(grown < 8 * 1024, "{grown} KiB more after 8 MiB of refused targets");
@@ -532,7 +532,7 @@ fn a_megabyte_of_target_is_refused_without_being_kept() {
 
 /// Sends one byte of `bytes` (over and over) about every 20 ms until an answer begins, then reads it.
 #[track_caller]
-fn dribble(relay: &Relay, start: &str, bytes: &str) -> Response {
+fn send_slowly(relay: &Relay, start: &str, bytes: &str) -> Response {
     let mut http = Http::connect(relay);
     http.send(start);
     let mut socket = http.stream().try_clone().unwrap();
@@ -544,61 +544,61 @@ fn dribble(relay: &Relay, start: &str, bytes: &str) -> Response {
             break;
         }
         // `peek` leaves the answer for the client.
-        match uninterrupted(|| socket.peek(&mut [0])) {
+        match retry_on_interrupt(|| socket.peek(&mut [0])) {
             Ok(_) => break,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
             Err(error) => panic!("the connection broke: {error}"),
         }
     }
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
-    let response = http.response();
-    http.expect_gone();
+    let response = http.read_response();
+    http.expect_close_or_reset();
     response
 }
 
 #[test]
-fn a_head_that_dribbles_in_times_out() {
+fn slowly_sent_request_head_times_out() {
     let relay = Relay::start(|options| {
         options.env("AEP_HEAD_TIME", 1);
     });
-    dribble(&relay, "GET /healthz HTTP/1.1\r\nHost: r\r\nX-A: ", "x").expect_refusal(408, "timeout");
-    dribble(&relay, "G", "E").expect_refusal(408, "timeout");
-    dribble(&relay, &format!("GET /socket HTTP/1.1\r\nHost: r\r\nSec-WebSocket-Key: {KEY}"), "=")
-        .expect_refusal(408, "timeout");
+    send_slowly(&relay, "GET /healthz HTTP/1.1\r\nHost: r\r\nX-A: ", "x").expect_error(408, "timeout");
+    send_slowly(&relay, "G", "E").expect_error(408, "timeout");
+    send_slowly(&relay, &format!("GET /socket HTTP/1.1\r\nHost: r\r\nSec-WebSocket-Key: {KEY}"), "=")
+        .expect_error(408, "timeout");
     // A second request on the same connection has the same time, from its own first byte.
     let (mut http, _) = Http::exchange(&relay, HEALTH);
     http.send("GET /healthz HT");
-    http.response().expect_refusal(408, "timeout");
-    http.expect_end();
+    http.read_response().expect_error(408, "timeout");
+    http.expect_clean_close();
 }
 
 /// It is idle, and the time of its head begins when that does.
 #[test]
-fn a_connection_that_has_sent_nothing_is_not_late_with_a_head() {
+fn head_timeout_does_not_start_before_the_first_byte() {
     let relay = Relay::start(|options| {
         options.env("AEP_HEAD_TIME", 1);
     });
     let mut fresh = Http::connect(&relay);
     // Twice the time of a head goes by.
     for _ in 0..2 {
-        Http::exchange(&relay, "G").1.expect_refusal(408, "timeout");
+        Http::exchange(&relay, "G").1.expect_error(408, "timeout");
     }
     fresh.send("GET /healthz HT");
     Http::connect(&relay).expect_alive();
     fresh.send("TP/1.1\r\nHost: r\r\n\r\n");
-    assert_eq!(fresh.response().status, 200);
+    assert_eq!(fresh.read_response().status, 200);
 }
 
 #[test]
-fn a_body_that_dribbles_in_times_out() {
+fn slowly_sent_body_times_out() {
     let relay = Relay::start(|options| {
         options.env("AEP_BODY_TIME", 1);
     });
-    dribble(&relay, &format!("{POST_HEAD}Content-Length: 100000\r\n\r\n"), " ").expect_refusal(408, "timeout");
-    dribble(&relay, &format!("{POST_HEAD}Transfer-Encoding: chunked\r\n\r\n"), "1\r\n \r\n")
-        .expect_refusal(408, "timeout");
+    send_slowly(&relay, &format!("{POST_HEAD}Content-Length: 100000\r\n\r\n"), " ").expect_error(408, "timeout");
+    send_slowly(&relay, &format!("{POST_HEAD}Transfer-Encoding: chunked\r\n\r\n"), "1\r\n \r\n")
+        .expect_error(408, "timeout");
     let (_, response) = Http::exchange(&relay, format!("{POST_HEAD}Content-Length: 10\r\n\r\n"));
-    response.expect_refusal(408, "timeout");
+    response.expect_error(408, "timeout");
 }
 
 #[test]
@@ -608,14 +608,14 @@ fn an_idle_connection_is_closed_silently() {
     });
     let (mut http, response) = Http::exchange(&relay, HEALTH);
     assert_eq!(response.status, 200);
-    http.expect_end();
+    http.expect_clean_close();
     // An empty line is no request that could be late.
     let (mut http, response) = Http::exchange(&relay, format!("{HEALTH}\r\n"));
     assert_eq!(response.status, 200);
-    http.expect_end();
+    http.expect_clean_close();
     let mut silent = Http::connect(&relay);
     let mut answer = Vec::new();
     silent.stream().read_to_end(&mut answer).expect("a clean end");
     assert_eq!(answer, b"", "nothing was asked, nothing is said");
-    silent.expect_end();
+    silent.expect_clean_close();
 }

@@ -7,7 +7,7 @@ use crate::support::*;
 fn expect_delivered_as(relay: &Relay, stream: &mut Sse, sent: &str, delivered: &str) {
     let response = relay.post(sent);
     assert_eq!((response.status, response.text().as_str()), (202, r#"{"accepted":1}"#), "{sent}");
-    assert_eq!(stream.event(), delivered);
+    assert_eq!(stream.next_event(), delivered);
 }
 
 #[track_caller]
@@ -17,15 +17,15 @@ fn expect_delivered(relay: &Relay, stream: &mut Sse, sent: &str) {
 
 /// Posts it alone: refused with this code; answers the detail.
 #[track_caller]
-fn refused(relay: &Relay, body: impl AsRef<[u8]>, code: &str) -> String {
+fn expect_rejected(relay: &Relay, body: impl AsRef<[u8]>, code: &str) -> String {
     let response = relay.post(body.as_ref());
     assert_eq!(response.status, 400, "{code} expected for {:?}: {response:?}", String::from_utf8_lossy(body.as_ref()));
-    response.expect_refusal(400, code)["detail"].as_str().unwrap().to_owned()
+    response.expect_error(400, code)["detail"].as_str().unwrap().to_owned()
 }
 
 #[test]
-fn what_is_delivered_is_what_was_received() {
-    let relay = Relay::plain();
+fn events_are_delivered_byte_for_byte() {
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let data = [
         r#"{}"#,
@@ -47,12 +47,17 @@ fn what_is_delivered_is_what_was_received() {
         event("s", 9_223_372_036_854_775_807).build(),
         event("s", 0).field("epoch", "0").build(),
         event("s", 101).field("big", "9223372036854775807").field("small", "-9223372036854775808").build(),
-        event("s", 102).field("flag", "false").text("text", "").build(),
-        event("s", 103).text("abcdefghijklmnopqrst", "twenty characters").text("0", "a digit").build(),
+        event("s", 102).field("flag", "false").string_field("text", "").build(),
+        event("s", 103).string_field("abcdefghijklmnopqrst", "twenty characters").string_field("0", "a digit").build(),
         event("\u{0}\u{1f}\u{7f}😀", 104).build(),
-        event("s", 105).join(" : ", "  ,\t"),
-        event("s", 106).text("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01").build(),
-        event("s", 107).text("run", "r").text("step", "t").text("subject", "u").text("cause", "c").build(),
+        event("s", 105).build_with_separators(" : ", "  ,\t"),
+        event("s", 106).string_field("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01").build(),
+        event("s", 107)
+            .string_field("run", "r")
+            .string_field("step", "t")
+            .string_field("subject", "u")
+            .string_field("cause", "c")
+            .build(),
         event("s", 108).source("no uri at all \n").build(),
     ] {
         expect_delivered(&relay, &mut stream, &sent);
@@ -63,7 +68,7 @@ fn what_is_delivered_is_what_was_received() {
 
 #[test]
 fn a_long_number_survives_at_any_offset() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let sent: Vec<String> = (0..128)
         .map(|n| {
@@ -76,7 +81,7 @@ fn a_long_number_survives_at_any_offset() {
 
 #[test]
 fn an_integer_attribute_is_compared_exactly() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"n":9007199254740992}"#)]);
     let sent: Vec<String> = ["9007199254740993", "9007199254740991", "9007199254740992"]
         .iter()
@@ -88,21 +93,21 @@ fn an_integer_attribute_is_compared_exactly() {
 }
 
 #[test]
-fn white_space_around_the_object_is_not_part_of_it() {
-    let relay = Relay::plain();
+fn whitespace_around_an_event_is_trimmed() {
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let sent = event("s", 1).build();
     for body in [format!(" \t{sent}"), format!("{sent} \t"), format!("\n{sent}\n"), format!("\r\n  {sent}\r\n")] {
         expect_delivered_as(&relay, &mut stream, &body, &sent);
     }
-    let spaced = event("s", 2).join(": ", ", ");
+    let spaced = event("s", 2).build_with_separators(": ", ", ");
     relay.post_lines(format!("  {spaced}\t\r\n \t{spaced}")).expect(202, r#"{"accepted":2}"#);
     stream.expect(&[&spaced, &spaced]);
 }
 
 #[test]
 fn times_are_rfc_3339_with_a_zone() {
-    let relay = Relay::strict();
+    let relay = Relay::start_strict();
     let mut stream = Sse::open(&relay, "/stream");
     for time in [
         "2026-03-01T12:00:00Z",
@@ -116,7 +121,7 @@ fn times_are_rfc_3339_with_a_zone() {
         "0000-01-01T00:00:00Z",
         "9999-12-31T23:59:59.9+00:00",
     ] {
-        expect_delivered(&relay, &mut stream, &event("s", 1).text("time", time).build());
+        expect_delivered(&relay, &mut stream, &event("s", 1).string_field("time", time).build());
     }
     for time in [
         "",
@@ -148,14 +153,14 @@ fn times_are_rfc_3339_with_a_zone() {
         " 2026-03-01T12:00:00Z",
         "1772366400",
     ] {
-        let detail = refused(&relay, event("s", 1).text("time", time).build(), "invalid-event");
+        let detail = expect_rejected(&relay, event("s", 1).string_field("time", time).build(), "invalid-event");
         assert!(detail.contains("time"), "{detail}");
     }
 }
 
 #[test]
-fn types_follow_the_grammar() {
-    let relay = Relay::strict();
+fn event_types_must_follow_the_grammar() {
+    let relay = Relay::start_strict();
     let mut stream = Sse::open(&relay, "/stream");
     for kind in [
         "session.started",
@@ -209,19 +214,19 @@ fn types_follow_the_grammar() {
         "tool.x\n",
         " tool.x",
     ] {
-        let detail = refused(&relay, event("s", 1).kind(kind).build(), "invalid-event");
+        let detail = expect_rejected(&relay, event("s", 1).kind(kind).build(), "invalid-event");
         assert!(detail.contains("type"), "{kind:?}: {detail}");
     }
 }
 
 #[test]
-fn the_scope_decides_on_session_and_seq() {
-    let relay = Relay::strict();
+fn event_scope_determines_whether_session_and_seq_are_required() {
+    let relay = Relay::start_strict();
     let mut stream = Sse::open(&relay, "/stream");
     for sent in [
         agent_event("agent.heartbeat"),
         agent_event("agent.anything.at_all").field("epoch", "4"),
-        unplaced("attention.routed", "s").text("run", "r").text("step", "t"),
+        event_without_seq("attention.routed", "s").string_field("run", "r").string_field("step", "t"),
         event("s", 1).kind("control.accepted"),
         event("s", 1).kind("attention.routed.more"),
     ] {
@@ -230,37 +235,37 @@ fn the_scope_decides_on_session_and_seq() {
     for (attribute, sent) in [
         ("session", event("s", 1).without("session")),
         ("seq", event("s", 1).without("seq")),
-        ("session", agent_event("agent.presence").text("session", "s")),
+        ("session", agent_event("agent.presence").string_field("session", "s")),
         ("seq", agent_event("agent.presence").field("seq", "1")),
-        ("run", agent_event("agent.presence").text("run", "r")),
-        ("step", agent_event("agent.presence").text("step", "t")),
+        ("run", agent_event("agent.presence").string_field("run", "r")),
+        ("step", agent_event("agent.presence").string_field("step", "t")),
         ("seq", event("s", 1).kind("attention.routed")),
         ("session", agent_event("attention.routed")),
         ("seq", event("s", 1).kind("control.cancel")),
         ("session", agent_event("control.pause")),
         ("seq", event("s", 1).kind("x.acme.control.stop")),
         ("session", agent_event("x.acme.control.stop")),
-        ("seq", unplaced("control.accepted", "s")),
-        ("seq", unplaced("control.custom", "s")),
-        ("seq", unplaced("x.acme.foo.bar", "s")),
+        ("seq", event_without_seq("control.accepted", "s")),
+        ("seq", event_without_seq("control.custom", "s")),
+        ("seq", event_without_seq("x.acme.foo.bar", "s")),
     ] {
-        let detail = refused(&relay, sent.build(), "invalid-event");
+        let detail = expect_rejected(&relay, sent.build(), "invalid-event");
         assert!(detail.contains(attribute), "{attribute}: {detail}");
     }
 }
 
 #[test]
-fn required_attributes_are_required() {
-    let relay = Relay::plain();
+fn event_without_a_required_attribute_is_rejected() {
+    let relay = Relay::start_default();
     for attribute in ["aep", "id", "type", "time", "source", "agent", "session", "seq"] {
-        let detail = refused(&relay, event("s", 1).without(attribute).build(), "invalid-event");
+        let detail = expect_rejected(&relay, event("s", 1).without(attribute).build(), "invalid-event");
         assert!(detail.contains(attribute), "{attribute}: {detail}");
     }
 }
 
 #[test]
-fn attributes_of_the_wrong_kind_are_refused_by_name() {
-    let relay = Relay::strict();
+fn attribute_of_the_wrong_type_is_rejected_and_named() {
+    let relay = Relay::start_strict();
     let mut cases = vec![
         ("aep", "\"0.2\""),
         ("aep", "\"\""),
@@ -340,18 +345,18 @@ fn attributes_of_the_wrong_kind_are_refused_by_name() {
         cases.push((attribute, "null"));
     }
     for (attribute, value) in cases {
-        let detail = refused(&relay, event("s", 1).field(attribute, value).build(), "invalid-event");
+        let detail = expect_rejected(&relay, event("s", 1).field(attribute, value).build(), "invalid-event");
         assert!(detail.contains(attribute), "{attribute} = {value}: {detail}");
     }
-    refused(&relay, event("s", 1).build().replacen('{', r#"{"":1,"#, 1), "invalid-event");
-    refused(&relay, event("s", 1).build().replacen('{', r#"{"\ud800":1,"#, 1), "invalid-event");
-    assert_eq!(relay.count("sessions"), 0);
+    expect_rejected(&relay, event("s", 1).build().replacen('{', r#"{"":1,"#, 1), "invalid-event");
+    expect_rejected(&relay, event("s", 1).build().replacen('{', r#"{"\ud800":1,"#, 1), "invalid-event");
+    assert_eq!(relay.health_count("sessions"), 0);
 }
 
 #[test]
 fn a_repeated_member_makes_the_event_invalid() {
-    let relay = Relay::plain();
-    let sent = event("s", 1).text("extension", "x").data("{}").build();
+    let relay = Relay::start_default();
+    let sent = event("s", 1).string_field("extension", "x").data("{}").build();
     for member in [
         r#""id":"other""#,
         r#""id":"e""#,
@@ -364,23 +369,23 @@ fn a_repeated_member_makes_the_event_invalid() {
         r#""\u0065xtension":"y""#,
         r#""type":"run.started""#,
     ] {
-        refused(&relay, sent.replacen('{', &format!("{{{member},"), 1), "invalid-event");
-        refused(&relay, format!("{},{member}}}", &sent[..sent.len() - 1]), "invalid-event");
+        expect_rejected(&relay, sent.replacen('{', &format!("{{{member},"), 1), "invalid-event");
+        expect_rejected(&relay, format!("{},{member}}}", &sent[..sent.len() - 1]), "invalid-event");
     }
 }
 
 #[test]
-fn what_is_no_object_is_no_event() {
-    let relay = Relay::plain();
+fn json_that_is_not_an_object_is_rejected() {
+    let relay = Relay::start_default();
     for body in ["[]", "1", "-0.5e3", "\"text\"", "null", "true", "[{}]", " [ ] "] {
-        refused(&relay, body, "invalid-event");
+        expect_rejected(&relay, body, "invalid-event");
     }
-    refused(&relay, "{}", "invalid-event");
+    expect_rejected(&relay, "{}", "invalid-event");
 }
 
 #[test]
-fn what_is_no_json_is_refused_as_such() {
-    let relay = Relay::plain();
+fn malformed_json_is_rejected_as_invalid_json() {
+    let relay = Relay::start_default();
     let sent = event("s", 1).build();
     let with_data = |data: &str| event("s", 1).data(data).build();
     let mut bodies = vec![
@@ -442,20 +447,20 @@ fn what_is_no_json_is_refused_as_such() {
         bodies.push(with_data(data));
     }
     for body in bodies {
-        refused(&relay, body, "invalid-json");
+        expect_rejected(&relay, body, "invalid-json");
     }
 }
 
 #[test]
-fn edge_bytes_are_refused_by_name() {
-    let relay = Relay::plain();
+fn stray_bytes_such_as_bom_and_nul_are_rejected_with_the_cause() {
+    let relay = Relay::start_default();
     let sent = event("s", 1).build();
     let bom = format!("\u{feff}{sent}");
-    assert!(refused(&relay, &bom, "invalid-json").to_lowercase().contains("byte order mark"));
+    assert!(expect_rejected(&relay, &bom, "invalid-json").to_lowercase().contains("byte order mark"));
     for (bytes, line) in
         [(format!("{bom}\n{sent}"), 1), (format!("{sent}\n{sent}\n{bom}"), 3), (format!("{sent}\n\n{sent}\u{feff}"), 3)]
     {
-        assert_eq!(relay.post_lines(bytes).expect_refusal(400, "invalid-json")["line"], line);
+        assert_eq!(relay.post_lines(bytes).expect_error(400, "invalid-json")["line"], line);
     }
     for body in [
         format!("\0{sent}"),
@@ -463,7 +468,7 @@ fn edge_bytes_are_refused_by_name() {
         event("s", 1).data("{\"a\":\"\0\"}").build(),
         event("s", 1).data("{\"a\":\0}").build(),
     ] {
-        assert!(refused(&relay, body, "invalid-json").contains("NUL"));
+        assert!(expect_rejected(&relay, body, "invalid-json").contains("NUL"));
     }
     let (before, after) = (br#"{"a":""#, br#""}"#);
     for bytes in [
@@ -484,8 +489,8 @@ fn edge_bytes_are_refused_by_name() {
         let marked = event("s", 1).data(r#"{"a":"@"}"#).build();
         let (head, tail) = marked.split_once('@').unwrap();
         let body = [head.as_bytes(), bytes, tail.as_bytes()].concat();
-        assert!(refused(&relay, &body, "invalid-json").contains("UTF-8"));
-        refused(&relay, [&before[..], bytes, after].concat(), "invalid-json");
+        assert!(expect_rejected(&relay, &body, "invalid-json").contains("UTF-8"));
+        expect_rejected(&relay, [&before[..], bytes, after].concat(), "invalid-json");
     }
     // A NUL as an escape is text like any other.
     let mut stream = Sse::open(&relay, "/stream");
@@ -493,8 +498,8 @@ fn edge_bytes_are_refused_by_name() {
 }
 
 #[test]
-fn nesting_has_a_bound_and_no_stack_to_overflow() {
-    let relay = Relay::plain();
+fn nesting_is_limited_and_cannot_overflow_the_stack() {
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let arrays =
         |depth: usize| event("s", 1).data(&format!(r#"{{"x":{}0{}}}"#, "[".repeat(depth), "]".repeat(depth))).build();
@@ -506,15 +511,15 @@ fn nesting_has_a_bound_and_no_stack_to_overflow() {
     for body in
         [arrays(127), objects(128), arrays(100_000), objects(100_000), "[".repeat(100_000), "{\"x\":".repeat(100_000)]
     {
-        let detail = refused(&relay, &body, "invalid-json");
+        let detail = expect_rejected(&relay, &body, "invalid-json");
         assert!(detail.contains("128"), "{detail}");
-        assert_eq!(relay.post_lines(&body).expect_refusal(400, "invalid-json")["line"], 1);
+        assert_eq!(relay.post_lines(&body).expect_error(400, "invalid-json")["line"], 1);
     }
 }
 
 #[test]
 fn a_batch_is_all_or_nothing() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let events: Vec<String> = (0..300).map(|seq| event(&format!("s{}", seq % 7), seq).build()).collect();
     for fault in ["{", "{}", &command("control.pause", "s1").build()] {
@@ -526,18 +531,18 @@ fn a_batch_is_all_or_nothing() {
             assert!(matches!(response.status, 400 | 403));
         }
     }
-    assert_eq!(relay.count("sessions"), 0, "nothing was ingested");
+    assert_eq!(relay.health_count("sessions"), 0, "nothing was ingested");
     relay.publish(&events);
     // And nothing was fanned out: the first thing the stream sees is the accepted batch.
     for _ in &events {
-        assert!(events.contains(&stream.event()));
+        assert!(events.contains(&stream.next_event()));
     }
     assert_eq!(Sse::replay(&relay, &[]).len(), events.len());
 }
 
 #[test]
-fn lines_are_counted_from_one_with_the_blank_ones() {
-    let relay = Relay::plain();
+fn line_numbers_start_at_one_and_include_blank_lines() {
+    let relay = Relay::start_default();
     let good = event("s", 1).build();
     for (body, line) in [
         ("{".to_owned(), 1),
@@ -556,8 +561,8 @@ fn lines_are_counted_from_one_with_the_blank_ones() {
 }
 
 #[test]
-fn lines_end_in_lf_or_cr_lf_and_the_last_need_not() {
-    let relay = Relay::plain();
+fn lines_end_in_lf_or_cr_lf_and_the_final_newline_is_optional() {
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let events: Vec<String> = (0..4).map(|seq| event("s", seq).build()).collect();
     let [a, b, c, d] = &events[..] else { unreachable!() };
@@ -572,7 +577,7 @@ fn lines_end_in_lf_or_cr_lf_and_the_last_need_not() {
 }
 
 #[test]
-fn commands_do_not_come_by_post() {
+fn commands_are_rejected_over_http_post() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -588,31 +593,31 @@ fn commands_do_not_come_by_post() {
     ] {
         let sent = command(kind, "s").build();
         assert_eq!(
-            relay.post_lines(format!("{good}\n\n{sent}")).expect_refusal(403, "control-requires-duplex")["line"],
+            relay.post_lines(format!("{good}\n\n{sent}")).expect_error(403, "control-requires-duplex")["line"],
             3
         );
-        relay.post(&sent).expect_refusal(403, "control-requires-duplex");
+        relay.post(&sent).expect_error(403, "control-requires-duplex");
     }
-    assert_eq!(relay.count("sessions"), 0);
+    assert_eq!(relay.health_count("sessions"), 0);
     relay.publish(&[&good]);
     stream.expect(&[&good]);
 }
 
 #[test]
 fn agent_events_are_live_only() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let sent = agent_event("agent.presence").build();
     relay.publish(&[&sent]);
     relay.publish(&[&sent]);
     stream.expect(&[&sent, &sent]);
-    assert_eq!(relay.count("sessions"), 0);
+    assert_eq!(relay.health_count("sessions"), 0);
     assert_eq!(Sse::replay(&relay, &[]), []);
 }
 
 #[test]
-fn duplicates_count_and_are_forwarded_and_kept_once() {
-    let relay = Relay::plain();
+fn duplicates_are_accepted_and_forwarded_but_stored_once() {
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let first = event("s", 1).id("x").build();
     let other_source = event("s", 1).id("x").source("urn:test:other").build();
@@ -644,12 +649,12 @@ fn a_request_after_a_202_sees_its_events() {
         let filter = serde_json::json!({ "session": sessions }).to_string();
         let seen = Sse::replay(&relay, &[("filter", &filter)]);
         assert_eq!(seen.len(), events.len(), "round {round}: {seen:?}");
-        assert_eq!(relay.count("sessions"), 5 * (round + 1));
+        assert_eq!(relay.health_count("sessions"), 5 * (round + 1));
     }
 }
 
 #[test]
-fn a_stream_that_is_open_sees_every_event_accepted_after() {
+fn open_stream_receives_every_event_accepted_later() {
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", 4);
     });

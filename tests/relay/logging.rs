@@ -22,7 +22,7 @@ fn full_pipe() -> (PipeReader, Stdio) {
 const SIGTERM: u32 = 15;
 
 /// Whether the process has a handler for the signal.
-fn handles(pid: u32, signal: u32) -> bool {
+fn has_signal_handler(pid: u32, signal: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
     u64::from_str_radix(mask.trim(), 16).unwrap() >> (signal - 1) & 1 == 1
@@ -39,13 +39,13 @@ fn exit_status(child: &mut Child) -> ExitStatus {
     status.unwrap()
 }
 
-fn chatty(options: &mut Options) {
-    options.env("AEP_LOG", "debug").unread();
+fn enable_unread_debug_log(options: &mut Options) {
+    options.env("AEP_LOG", "debug").leave_stderr_unread();
 }
 
 /// Makes the relay log until a pipe that nobody reads is full, and the relay's own buffer too.
 #[track_caller]
-fn log_more_than_fits(relay: &Relay) {
+fn overflow_log_buffer(relay: &Relay) {
     wait_until("lines are left out", || {
         for _ in 0..100 {
             relay.health();
@@ -56,14 +56,14 @@ fn log_more_than_fits(relay: &Relay) {
 
 #[test]
 fn a_log_that_nobody_reads_stops_neither_the_cores_nor_the_drain() {
-    let mut relay = Relay::start(chatty);
+    let mut relay = Relay::start(enable_unread_debug_log);
     let mut stream = Sse::open(&relay, "/stream");
-    log_more_than_fits(&relay);
+    overflow_log_buffer(&relay);
     let sent = [event("s", 1).build()];
     relay.publish(&sent);
     stream.expect(&sent);
     relay.signal("TERM");
-    assert_eq!(stream.comment(), "shutting-down");
+    assert_eq!(stream.next_comment(), "shutting-down");
     assert_eq!(stream.next(), None, "a clean end of the body");
     assert_eq!(relay.exit_status().code(), Some(0));
 }
@@ -71,12 +71,12 @@ fn a_log_that_nobody_reads_stops_neither_the_cores_nor_the_drain() {
 #[test]
 fn a_second_signal_ends_a_process_whose_log_nobody_reads() {
     let mut relay = Relay::start(|options| {
-        chatty(options);
+        enable_unread_debug_log(options);
         options.env("AEP_DRAIN_TIME", 600).env("AEP_BODY_TIME", 600);
     });
     let mut upload = Http::connect(&relay);
     upload.send("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{");
-    log_more_than_fits(&relay);
+    overflow_log_buffer(&relay);
     relay.signal("TERM");
     wait_until("the relay stops listening", || TcpStream::connect(relay.address()).is_err());
     assert!(relay.is_running(), "the upload is waited for");
@@ -84,35 +84,35 @@ fn a_second_signal_ends_a_process_whose_log_nobody_reads() {
 }
 
 #[test]
-fn what_was_left_out_is_told_once_somebody_reads_and_the_last_lines_come_out() {
-    let mut relay = Relay::start(chatty);
-    log_more_than_fits(&relay);
+fn dropped_log_lines_are_reported_once_the_pipe_is_read_and_last_lines_are_flushed() {
+    let mut relay = Relay::start(enable_unread_debug_log);
+    overflow_log_buffer(&relay);
     relay.read_stderr();
     wait_until("the gap is told", || {
         relay.stderr().contains(" left out of the log: standard error was not read fast enough\n")
     });
-    assert_eq!(relay.term().code(), Some(0));
+    assert_eq!(relay.terminate().code(), Some(0));
     wait_until("the last line comes", || {
         relay.stderr().ends_with(" INFO aep_relay::server: all connections drained; exiting\n")
     });
 }
 
 #[test]
-fn a_process_whose_outputs_are_full_pipes_from_the_start_serves_and_ends_as_any_other() {
+fn relay_started_with_full_output_pipes_serves_and_exits_normally() {
     let (_stdout, stdout) = full_pipe();
     let (_stderr, stderr) = full_pipe();
     let free = free_address();
     let mut command = Options::default().env("AEP_LOG", "debug").env("AEP_PORT", free.port()).command();
     let mut child = command.stdout(stdout).stderr(stderr).spawn().unwrap();
     wait_until("it listens", || TcpStream::connect(free).is_ok());
-    wait_until("it hears signals", || handles(child.id(), SIGTERM));
+    wait_until("it hears signals", || has_signal_handler(child.id(), SIGTERM));
     let signalled = Command::new("sh").arg("-c").arg(format!("kill -TERM {}", child.id())).status().unwrap();
     assert!(signalled.success());
     assert_eq!(exit_status(&mut child).code(), Some(0));
 }
 
 #[test]
-fn a_panic_does_not_wait_for_a_pipe_and_is_told_whatever_the_level() {
+fn panic_does_not_block_on_a_pipe_and_is_logged_at_any_level() {
     if subprocess::is_child() {
         log::start("off", LogFormat::Text).unwrap();
         panic!("on purpose");
@@ -129,7 +129,7 @@ fn a_panic_does_not_wait_for_a_pipe_and_is_told_whatever_the_level() {
 
 /// The line of the log that holds all these, once it is there.
 #[track_caller]
-fn line(relay: &Relay, parts: &[&str]) -> String {
+fn wait_for_log_line(relay: &Relay, parts: &[&str]) -> String {
     let mut found = None;
     wait_until(&format!("a line with {parts:?}"), || {
         let log = relay.stderr();
@@ -140,7 +140,7 @@ fn line(relay: &Relay, parts: &[&str]) -> String {
 }
 
 #[test]
-fn each_end_and_each_refusal_says_who_and_why_and_nothing_that_is_secret() {
+fn disconnects_and_rejections_log_the_client_and_reason_but_no_secrets() {
     let relay = Relay::start(|options| {
         options.env("AEP_LOG", "debug").token("sesame");
     });
@@ -148,24 +148,30 @@ fn each_end_and_each_refusal_says_who_and_why_and_nothing_that_is_secret() {
     let peer = format!("peer={} ", stream.stream().local_addr().unwrap());
     let request = "GET /stream?access_token=sesame&from=all HTTP/1.1\r\nHost: r\r\n\r\n";
     stream.send(request);
-    assert_eq!(stream.response_head().status, 200);
+    assert_eq!(stream.read_response_head().status, 200);
     drop(stream);
-    let end = line(&relay, &["connection closed", &peer]);
+    let end = wait_for_log_line(&relay, &["connection closed", &peer]);
     let read = format!("bytes_in={} ", request.len());
     for part in ["kind=\"sse\"", "request=\"GET /stream\"", "reason=\"peer\"", &read] {
         assert!(end.contains(part), "{part} in {end}");
     }
-    relay.post(r#"{"aep":"0.1","id":"private"}"#).expect_refusal(400, "invalid-event");
-    line(&relay, &["request refused", "peer=127.0.0.1:", "POST /events", "status=400", "code=\"invalid-event\""]);
+    relay.post(r#"{"aep":"0.1","id":"private"}"#).expect_error(400, "invalid-event");
+    wait_for_log_line(
+        &relay,
+        &["request refused", "peer=127.0.0.1:", "POST /events", "status=400", "code=\"invalid-event\""],
+    );
     // The relay closes first, so that the system has forgotten the address at the end.
     let (_, refused) = Http::exchange(&relay, "GET /nowhere?secret HTTP/1.1\r\nHost: r\r\nConnection: close\r\n\r\n");
-    refused.expect_refusal(404, "not-found");
-    line(&relay, &["connection closed", "peer=127.0.0.1:", "request=\"GET /nowhere\"", "reason=\"complete\""]);
-    let mut emitter = Ws::hello(&relay, "emitter", r#"coder \"7\"\n"#);
-    emitter.text(r#"{"type":"subscribe","id":"s","filter":{"data":"private"}}"#);
-    line(&relay, &["DEBUG", "message refused", "conn=", "code=\"invalid-filter\""]);
+    refused.expect_error(404, "not-found");
+    wait_for_log_line(
+        &relay,
+        &["connection closed", "peer=127.0.0.1:", "request=\"GET /nowhere\"", "reason=\"complete\""],
+    );
+    let mut emitter = Ws::connect_as(&relay, "emitter", r#"coder \"7\"\n"#);
+    emitter.send_text(r#"{"type":"subscribe","id":"s","filter":{"data":"private"}}"#);
+    wait_for_log_line(&relay, &["DEBUG", "message refused", "conn=", "code=\"invalid-filter\""]);
     emitter.close();
-    line(&relay, &["connection closed", "kind=\"websocket\"", r#"agent="coder \"7\"\n""#]);
+    wait_for_log_line(&relay, &["connection closed", "kind=\"websocket\"", r#"agent="coder \"7\"\n""#]);
     let log = relay.stderr();
     for secret in ["sesame", "private", "secret", "from=all"] {
         assert!(!log.contains(secret), "{secret} in {log}");
@@ -173,11 +179,11 @@ fn each_end_and_each_refusal_says_who_and_why_and_nothing_that_is_secret() {
 }
 
 #[test]
-fn of_a_slow_consumer_one_line_says_who_it_was_and_how_far_behind() {
+fn slow_consumer_is_logged_once_with_its_identity_and_backlog() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 256 << 10);
     });
-    let mut slow = Ws::narrow(&relay, "consumer", "sleepy", "{}");
+    let mut slow = Ws::connect_with_small_buffer(&relay, "consumer", "sleepy", "{}");
     slow.subscribe("s", r#""filter":{"type":"tool.*","session":"s"}"#);
     let text = format!(r#"{{"text":"{}"}}"#, "x".repeat(100_000));
     let mut seq = 0;
@@ -186,7 +192,7 @@ fn of_a_slow_consumer_one_line_says_who_it_was_and_how_far_behind() {
         relay.publish(&[event("s", seq).kind("tool.failed").severity("error").data(&text).build()]);
         relay.metric("slow_consumers", "") > 0
     });
-    let cut = line(
+    let cut = wait_for_log_line(
         &relay,
         &["INFO", "slow consumer disconnected", "peer=127.0.0.1:", "kind=\"websocket\"", "agent=\"sleepy\""],
     );
@@ -198,12 +204,12 @@ fn of_a_slow_consumer_one_line_says_who_it_was_and_how_far_behind() {
 }
 
 #[test]
-fn a_log_of_objects_tells_the_start_the_signal_and_one_drain() {
+fn json_log_records_startup_signal_and_drain_once_each() {
     let mut relay = Relay::start(|options| {
         options.env("AEP_LOG_FORMAT", "json").env("AEP_CORES", 2).env("AEP_MAX_CONNECTIONS", 77);
     });
     let _stream = Sse::open(&relay, "/stream");
-    assert_eq!(relay.term().code(), Some(0));
+    assert_eq!(relay.terminate().code(), Some(0));
     wait_until("the last line comes", || relay.stderr().contains("\"all connections drained; exiting\""));
     let lines: Vec<Value> = relay.stderr().lines().map(|line| serde_json::from_str(line).expect(line)).collect();
     let messages: Vec<&str> = lines.iter().map(|line| line["message"].as_str().unwrap()).collect();

@@ -15,6 +15,8 @@
 mod support;
 
 mod admin;
+#[cfg(feature = "client")]
+mod admin_commands;
 mod affinity;
 mod batch_formats;
 mod capture;
@@ -27,6 +29,8 @@ mod conformance_rules;
 mod control;
 mod cores;
 mod cursor;
+#[cfg(feature = "client")]
+mod deployment_files;
 mod drain;
 mod embedded;
 #[cfg(target_os = "linux")]
@@ -37,9 +41,8 @@ mod history;
 mod http;
 mod http_framing;
 mod ingest;
-#[cfg(feature = "client")]
-mod kit;
-mod lenient;
+mod iteration_time;
+mod lenient_validation;
 mod limits;
 mod logging;
 mod manual_links;
@@ -47,12 +50,10 @@ mod memory;
 mod metrics;
 mod openapi;
 mod opening;
-#[cfg(feature = "client")]
-mod operator;
-mod page;
+mod paused_process;
+mod pipelined_publishing;
 mod questions;
 mod readme;
-mod receiving;
 mod released_api;
 mod reload;
 mod restart;
@@ -60,18 +61,17 @@ mod restored_claims;
 mod resume;
 mod scale;
 mod slow_consumers;
+mod slow_uploads;
 #[cfg(target_os = "linux")]
 mod socket_memory;
 #[cfg(feature = "client")]
 mod sockets;
 mod sse;
-mod stopped;
-mod stored;
-mod subscribed;
-mod times;
+mod stored_history;
+mod subscription_confirmation;
+mod time_formats;
 mod tls;
-mod turns;
+mod watch_page;
 mod websocket;
 mod websocket_messages;
-mod window;
 mod write_delay;

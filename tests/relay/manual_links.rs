@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::readme::{files_under, page, pages, root};
+use crate::readme::{files_under, manual_pages, read_page, repository_root};
 
 #[test]
 fn linked_pages_headings_and_named_files_exist() {
     let mut missing = Vec::new();
-    for (path, text) in pages() {
-        let broken = links(&text).into_iter().filter(|link| !resolves(&path, link));
+    for (path, text) in manual_pages() {
+        let broken = links(&text).into_iter().filter(|link| !link_resolves(&path, link));
         missing.extend(broken.map(|link| format!("{path} links to {link}")));
         let exists = |name: &String| {
-            ["", "src", "docs", "src/sessions", "src/devices"].iter().any(|home| root().join(home).join(name).exists())
+            ["", "src", "docs", "src/sessions", "src/devices"]
+                .iter()
+                .any(|home| repository_root().join(home).join(name).exists())
         };
         let named = named_files(&text).into_iter().filter(|name| !name.starts_with("target/") && !exists(name));
         missing.extend(named.map(|name| format!("{path} names {name}")));
@@ -22,34 +24,36 @@ fn linked_pages_headings_and_named_files_exist() {
 
 #[test]
 fn readme_links_to_every_page() {
-    let linked = links(&page("README.md"));
-    let unlisted: Vec<_> = pages().into_keys().filter(|path| path != "README.md" && !linked.contains(path)).collect();
+    let linked = links(&read_page("README.md"));
+    let unlisted: Vec<_> =
+        manual_pages().into_keys().filter(|path| path != "README.md" && !linked.contains(path)).collect();
     assert!(unlisted.is_empty(), "{unlisted:?}");
 }
 
 /// Checks that a link on the page `from` leads to an existing file and, if it has an anchor, to a heading in that file.
-fn resolves(from: &str, link: &str) -> bool {
+fn link_resolves(from: &str, link: &str) -> bool {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-    let from = root().join(from);
+    let from = repository_root().join(from);
     let target = if file.is_empty() { from } else { from.with_file_name(file) };
     target.exists() && (anchor.is_empty() || anchors(&fs::read_to_string(target).unwrap()).contains(anchor))
 }
 
 /// Returns the lines outside code blocks.
-fn prose(text: &str) -> impl Iterator<Item = &str> {
+fn prose_lines(text: &str) -> impl Iterator<Item = &str> {
     text.split("```").step_by(2).flat_map(str::lines)
 }
 
 /// Returns the anchors that GitHub generates for a page's headings.
 fn anchors(text: &str) -> BTreeSet<String> {
-    let headings = prose(text).filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
+    let headings =
+        prose_lines(text).filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
     let is_punctuation = |c: char| !c.is_alphanumeric() && !" -_".contains(c);
     headings.map(|heading| heading.to_lowercase().replace(is_punctuation, "").replace(' ', "-")).collect()
 }
 
 /// Returns the targets of a page's links within the repository.
 fn links(text: &str) -> Vec<String> {
-    let targets = prose(text).flat_map(|line| line.split("](").skip(1)).filter_map(|rest| rest.split(')').next());
+    let targets = prose_lines(text).flat_map(|line| line.split("](").skip(1)).filter_map(|rest| rest.split(')').next());
     targets.filter(|target| !target.contains("://")).map(str::to_owned).collect()
 }
 
@@ -64,7 +68,7 @@ fn named_files(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_link_or_name_is_seen() {
+fn links_and_file_names_are_extracted_from_text() {
     let text = "See [a](b/c.md#d), [e](https://f) and [g](#h); `i/j.rs` and `k/`, not `l` nor `/`.";
     assert_eq!(links(text), ["b/c.md#d", "#h"]);
     assert_eq!(named_files(text), ["i/j.rs", "k/"]);
@@ -77,7 +81,7 @@ fn links_to_missing_files_or_headings_do_not_resolve() {
     for (link, expected) in
         [("#logs", true), ("../../README.md#limits", true), ("#limits", false), ("absent.md", false)]
     {
-        assert_eq!(resolves("docs/guide/monitoring.md", link), expected, "{link}");
+        assert_eq!(link_resolves("docs/guide/monitoring.md", link), expected, "{link}");
     }
 }
 
@@ -88,10 +92,10 @@ fn pages_that_the_code_and_its_messages_name_exist() {
     let files = files.filter(|path| !["tests/sessions/releases.rs", file!()].contains(&path.as_str()));
     let (mut found, mut missing) = (0, Vec::new());
     for path in files {
-        let Ok(text) = fs::read_to_string(root().join(&path)) else { continue };
+        let Ok(text) = fs::read_to_string(repository_root().join(&path)) else { continue };
         for named in named_pages(&text) {
             found += 1;
-            missing.extend((!resolves("README.md", named)).then(|| format!("{path} names {named}")));
+            missing.extend((!link_resolves("README.md", named)).then(|| format!("{path} names {named}")));
         }
     }
     assert!(found > 50, "only {found} references were found");
@@ -107,19 +111,19 @@ fn named_pages(text: &str) -> Vec<&str> {
 }
 
 #[test]
-fn a_page_is_found_in_a_comment_or_a_path() {
+fn page_references_are_extracted_from_comments_and_paths() {
     let text = r#"See docs/a.md. Also (`docs/b/c.md#d-1`), "../../docs/e.md" and docs/examples/f.py."#;
     assert_eq!(named_pages(text), ["docs/a.md", "docs/b/c.md#d-1", "docs/e.md"]);
 }
 
 #[test]
 fn every_section_that_the_sources_cite_is_in_the_contract() {
-    let contract = page("docs/reference/protocol-activity.md");
-    let sections: Vec<&str> = contract.lines().filter_map(section).collect();
+    let contract = read_page("docs/reference/protocol-activity.md");
+    let sections: Vec<&str> = contract.lines().filter_map(section_number).collect();
     assert!(sections.contains(&"6.7"), "{sections:?}");
     let mut missing = Vec::new();
     for file in files_under("src").into_iter().filter(|file| file.ends_with(".rs")) {
-        let text = page(&file);
+        let text = read_page(&file);
         let of_codecs = file.starts_with("src/wire/");
         let cited = cited_sections(&text, of_codecs).into_iter().filter(|cited| !sections.contains(&cited.as_str()));
         missing.extend(cited.map(|cited| format!("{file}: §{cited}")));
@@ -128,7 +132,7 @@ fn every_section_that_the_sources_cite_is_in_the_contract() {
 }
 
 /// The number of a heading: `## 4. HTTP` → `4`, `### 6.1 Hello` → `6.1`.
-fn section(line: &str) -> Option<&str> {
+fn section_number(line: &str) -> Option<&str> {
     let number = line.strip_prefix('#')?.trim_start_matches('#').trim_start().split(' ').next()?.trim_end_matches('.');
     number.starts_with(|c: char| c.is_ascii_digit()).then_some(number)
 }
@@ -157,9 +161,12 @@ fn cited_sections(text: &str, of_codecs: bool) -> Vec<String> {
 }
 
 #[test]
-fn a_cited_section_is_seen() {
+fn cited_sections_are_extracted_from_text() {
     let text = "//! Frames (contract §6.1, §7; RFC 6455 §5.5).\n/// As §4 says.\n// RFC 9112 §2.2, contract §3.";
     assert_eq!(cited_sections(text, false), ["6.1", "7", "4", "3"]);
     assert_eq!(cited_sections(text, true), ["6.1", "7", "3"]);
-    assert_eq!(["## 4. HTTP", "### 6.1 Hello", "## Choices", "4."].map(section), [Some("4"), Some("6.1"), None, None]);
+    assert_eq!(
+        ["## 4. HTTP", "### 6.1 Hello", "## Choices", "4."].map(section_number),
+        [Some("4"), Some("6.1"), None, None]
+    );
 }

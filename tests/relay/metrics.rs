@@ -3,24 +3,24 @@
 use crate::support::*;
 
 #[test]
-fn metrics_are_served_to_who_has_the_token() {
+fn metrics_are_served_to_clients_with_the_token() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
     let metrics = relay.get("/metrics");
     assert_eq!(metrics.status, 200);
-    assert_eq!(metrics.field("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
+    assert_eq!(metrics.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
     assert!(!metrics.text().contains("# EOF"), "{}", metrics.text());
     let accept = [("Accept", "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3")];
     let openmetrics = relay.request("GET", "/metrics", &accept, b"");
-    assert_eq!(openmetrics.field("content-type"), Some("application/openmetrics-text; version=1.0.0; charset=utf-8"));
+    assert_eq!(openmetrics.header("content-type"), Some("application/openmetrics-text; version=1.0.0; charset=utf-8"));
     assert!(openmetrics.text().ends_with("# EOF\n"));
     let (_, refused) = Http::exchange(&relay, "GET /metrics HTTP/1.1\r\nHost: r\r\n\r\n");
     refused.expect(401, r#"{"error":"unauthorized"}"#);
     let off = Relay::start(|options| {
         options.env("AEP_METRICS", "off");
     });
-    off.get("/metrics").expect_refusal(404, "not-found");
+    off.get("/metrics").expect_error(404, "not-found");
 }
 
 /// Harm prevented: whoever may send requests fills the monitoring with names of their own.
@@ -37,7 +37,12 @@ fn no_client_can_add_a_line_to_the_metrics() {
         let batch: Vec<String> = (0..100)
             .map(|index| {
                 let name = name(index);
-                event(&name, 1).kind(&format!("run.{name}")).agent(&name).source(&name).text(&name, &name).build()
+                event(&name, 1)
+                    .kind(&format!("run.{name}"))
+                    .agent(&name)
+                    .source(&name)
+                    .string_field(&name, &name)
+                    .build()
             })
             .collect();
         relay.publish(&batch);
@@ -51,13 +56,13 @@ fn no_client_can_add_a_line_to_the_metrics() {
                 format!("GET /events?access_token={name} HTTP/1.1\r\nHost: {name}\r\n\r\n"),
             ] {
                 http.send(request);
-                let status = http.response().status;
+                let status = http.read_response().status;
                 assert!(matches!(status, 401 | 404 | 405), "{status}");
             }
         }
-        let mut ws = Ws::hello(&relay, "both", &name(0));
-        ws.text(format!(r#"{{"type":"{}"}}"#, name(1)));
-        ws.text(unplaced("control.cancel", &name(2)).build());
+        let mut ws = Ws::connect_as(&relay, "both", &name(0));
+        ws.send_text(format!(r#"{{"type":"{}"}}"#, name(1)));
+        ws.send_text(event_without_seq("control.cancel", &name(2)).build());
         ws.expect_error("no-route");
         let during = relay.metrics();
         assert_eq!(lines(&during), before, "round {round}");
@@ -70,8 +75,8 @@ fn no_client_can_add_a_line_to_the_metrics() {
 }
 
 #[test]
-fn metrics_tell_how_long_publishers_and_consumers_wait_and_who_lags() {
-    let relay = Relay::plain();
+fn metrics_report_publisher_and_consumer_latency_and_lagging_consumers() {
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let sent = [event("s", 1).build()];
     relay.publish(&sent);
@@ -80,7 +85,7 @@ fn metrics_tell_how_long_publishers_and_consumers_wait_and_who_lags() {
     // The turn in which it was written may still be under way.
     wait_until("the delivery is counted", || relay.metric("delivery_seconds_count", "") == 1);
     drop(stream);
-    let stalled = Sse::narrow(&relay, &[]);
+    let stalled = Sse::open_with_small_buffer(&relay, &[]);
     let text = format!(r#"{{"text":"{}"}}"#, "x".repeat(100_000));
     let mut seq = 1;
     wait_until("somebody lags", || {

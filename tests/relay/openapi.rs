@@ -20,17 +20,17 @@ type Operation = (String, String);
 
 /// Sends a request to either listener, and reads only the head of the response.
 fn response_head(address: SocketAddr, method: &str, template: &str, fields: &[(&str, &str)]) -> Response {
-    let mut http = Http::to(address);
+    let mut http = Http::connect_to(address);
     http.send(request(&method.to_uppercase(), &template.replace(['{', '}'], ""), fields, b""));
-    http.response_head()
+    http.read_response_head()
 }
 
 /// Fetches a description. The main listener ignores the admin token.
 #[track_caller]
-fn description(address: SocketAddr) -> Value {
-    let mut http = Http::to(address);
+fn fetch_openapi_document(address: SocketAddr) -> Value {
+    let mut http = Http::connect_to(address);
     http.send(request("GET", "/openapi.json", &[("authorization", &format!("Bearer {ADMIN_TOKEN}"))], b""));
-    let response = http.response();
+    let response = http.read_response();
     assert_eq!(response.status, 200);
     response.json()
 }
@@ -42,15 +42,15 @@ fn operations(document: &Value) -> BTreeSet<Operation> {
 }
 
 /// Returns the operations in the source tree's fragments, each with its `operationId`.
-fn written_operations() -> Vec<(Operation, String)> {
+fn operations_in_fragments() -> Vec<(Operation, String)> {
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/gateway/openapi")).unwrap();
     let files = files.map(|entry| entry.unwrap().path());
     let fragments = files.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
-    fragments.flat_map(|path| identified(&serde_json::from_slice(&fs::read(path).unwrap()).unwrap())).collect()
+    fragments.flat_map(|path| operations_with_ids(&serde_json::from_slice(&fs::read(path).unwrap()).unwrap())).collect()
 }
 
 /// Returns a document's operations with their ids, and fails if a route is not described.
-fn identified(document: &Value) -> Vec<(Operation, String)> {
+fn operations_with_ids(document: &Value) -> Vec<(Operation, String)> {
     let with_id = |(path, method): Operation| {
         let id = document["paths"][&path][&method]["operationId"].as_str();
         let id = id.unwrap_or_else(|| panic!("describe `{method} {path}` in a JSON file in src/gateway/openapi"));
@@ -87,18 +87,18 @@ fn start_with_admin(configure: impl FnOnce(&mut Options)) -> Relay {
     Relay::start(|options| {
         options.token("sesame").env("AEP_ADMIN", "127.0.0.1:0");
         options.env("AEP_ADMIN_TOKEN", ADMIN_TOKEN).env("AEP_ADMIN_HOSTS", "relay.test");
-        configure(options.env("AEP_DATA_DIR", scratch("openapi").display()));
+        configure(options.env("AEP_DATA_DIR", scratch_path("openapi").display()));
     })
 }
 
 #[test]
 fn each_combination_of_features_describes_exactly_its_routes() {
-    let written = written_operations();
+    let written = operations_in_fragments();
     let mut served = BTreeSet::new();
     let mut check = |relay: Relay| {
         for address in [relay.address(), relay.admin_address()] {
-            let document = description(address);
-            served.extend(identified(&document));
+            let document = fetch_openapi_document(address);
+            served.extend(operations_with_ids(&document));
             assert_routing_matches(address, &document, &written);
         }
     };
@@ -110,7 +110,7 @@ fn each_combination_of_features_describes_exactly_its_routes() {
         }));
     }
     // A relay whose database is unreachable starts as a standby, which has the routes of failover.
-    let missing_socket = scratch("no-database").display().to_string().replace('/', "%2F");
+    let missing_socket = scratch_path("no-database").display().to_string().replace('/', "%2F");
     check(start_with_admin(|options| {
         options.env("AEP_SESSIONS", "on");
         options.env("AEP_SESSION_DATABASE_URL", format!("postgres://relay@{missing_socket}/relay?sslmode=disable"));
@@ -125,7 +125,7 @@ fn account_routes_are_described_only_with_devices() {
         let relay = start_with_admin(|options| {
             options.env("AEP_DEVICES", devices);
         });
-        assert_eq!(description(relay.admin_address())["paths"]["/accounts"].is_object(), is_described);
+        assert_eq!(fetch_openapi_document(relay.admin_address())["paths"]["/accounts"].is_object(), is_described);
     }
 }
 
@@ -140,7 +140,7 @@ fn description_is_public_on_the_main_listener_and_protected_on_the_admin_listene
 #[test]
 fn security_lists_the_places_that_accept_the_token() {
     let relay = start_with_admin(|_| ());
-    let (main, admin) = (description(relay.address()), description(relay.admin_address()));
+    let (main, admin) = (fetch_openapi_document(relay.address()), fetch_openapi_document(relay.admin_address()));
     assert_eq!(main["paths"]["/history"]["get"]["security"], json!([{"token": []}, {"tokenInQuery": []}]));
     assert_eq!(main["paths"]["/history"]["delete"]["security"], json!([{"token": []}]));
     assert_eq!(admin["paths"]["/state"]["get"]["security"], json!([{"token": []}]));
@@ -149,7 +149,7 @@ fn security_lists_the_places_that_accept_the_token() {
 
 #[test]
 fn relay_without_a_token_describes_no_security_scheme() {
-    let document = description(Relay::plain().address());
+    let document = fetch_openapi_document(Relay::start_default().address());
     assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
     assert_eq!(document["components"]["securitySchemes"], json!({}));
     assert_eq!(document["paths"]["/events"]["post"]["security"], json!([]));
@@ -158,13 +158,13 @@ fn relay_without_a_token_describes_no_security_scheme() {
 
 #[test]
 fn reload_that_adds_a_token_changes_the_description() {
-    let (file, token_file) = (scratch("openapi.toml"), scratch("openapi-token"));
+    let (file, token_file) = (scratch_path("openapi.toml"), scratch_path("openapi-token"));
     fs::write(&token_file, "sesame").unwrap();
     fs::write(&file, "").unwrap();
     let relay = Relay::start(|options| {
         options.env("AEP_CONFIG", file.display()).env("AEP_CORES", 1);
     });
-    let has_token = || description(relay.address())["components"]["securitySchemes"]["token"].is_object();
+    let has_token = || fetch_openapi_document(relay.address())["components"]["securitySchemes"]["token"].is_object();
     assert!(!has_token());
     fs::write(&file, format!("token-file = \"{}\"", token_file.display())).unwrap();
     relay.reload();

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 
-fn post(event: &str) -> Vec<u8> {
+fn post_request(event: &str) -> Vec<u8> {
     request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes())
 }
 
@@ -10,11 +10,16 @@ fn post(event: &str) -> Vec<u8> {
 fn expect_first_event(relay: &Relay, session: &str, sent: impl FnOnce()) -> Sse {
     let events = [0, 1].map(|seq| event(session, seq).build());
     let mut consumer = Http::connect(relay);
-    consumer.send(request("GET", &query("/stream", &[("filter", &format!(r#"{{"session":"{session}"}}"#))]), &[], b""));
+    consumer.send(request(
+        "GET",
+        &path_with_query("/stream", &[("filter", &format!(r#"{{"session":"{session}"}}"#))]),
+        &[],
+        b"",
+    ));
     let mut publisher = Http::connect(relay);
-    publisher.send(post(&events[0]));
+    publisher.send(post_request(&events[0]));
     sent();
-    assert_eq!(publisher.response().status, 202);
+    assert_eq!(publisher.read_response().status, 202);
     let (mut stream, _) = Sse::accept(consumer);
     relay.publish(&events[1..]);
     stream.expect(&events);
@@ -33,7 +38,7 @@ fn a_stream_gets_the_event_that_is_published_right_after_its_request() {
 }
 
 #[test]
-fn the_order_holds_when_both_requests_wait_in_the_kernel() {
+fn stream_opens_before_a_later_publish_when_both_are_queued_in_the_kernel() {
     for cores in [1, 4] {
         let relay = Relay::start(|options| {
             options.env("AEP_CORES", cores);
@@ -47,12 +52,12 @@ fn the_order_holds_when_both_requests_wait_in_the_kernel() {
 
 #[test]
 fn a_publisher_that_closes_at_once_is_served_beside_silent_connections() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let _silent: Vec<_> = (0..20).map(|_| Http::connect(&relay)).collect();
     for seq in 0..50 {
         let event = event("s", seq).build();
-        Http::connect(&relay).send(post(&event));
+        Http::connect(&relay).send(post_request(&event));
         stream.expect(&[event]);
     }
 }

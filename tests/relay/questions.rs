@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::cursor::client::{CursorStream, replayed};
-use crate::support::clock::Clock;
+use crate::cursor::client::{CursorStream, replay_result};
+use crate::support::clock::FakeClock;
 use crate::support::routing::expect_routed;
 use crate::support::*;
 
@@ -17,22 +17,22 @@ const BACK_TO_SCHEMA_5: &str =
 
 /// How a relay's events reach the next one.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Restart {
+enum RestartStorage {
     Snapshot,
     History,
     Crash,
 }
 
-const RESTARTS: [Restart; 3] = [Restart::Snapshot, Restart::History, Restart::Crash];
+const RESTARTS: [RestartStorage; 3] = [RestartStorage::Snapshot, RestartStorage::History, RestartStorage::Crash];
 
 /// Starts relays, one after another, on the same files. Their buffers hold two sessions.
-struct Site {
+struct RelayLauncher {
     directory: PathBuf,
-    restart: Restart,
+    restart: RestartStorage,
 }
 
-impl Site {
-    fn new(restart: Restart) -> Self {
+impl RelayLauncher {
+    fn new(restart: RestartStorage) -> Self {
         Self { directory: scratch_directory("questions"), restart }
     }
 
@@ -41,8 +41,8 @@ impl Site {
             options.token("sesame").env("AEP_CORES", cores).env("AEP_MAX_SESSIONS", 2);
             options.env("AEP_DATA_DIR", self.directory.display());
             match self.restart {
-                Restart::Snapshot => options.env("AEP_SNAPSHOT", self.directory.join("snapshot").display()),
-                Restart::History | Restart::Crash => options.env("AEP_HISTORY", "on"),
+                RestartStorage::Snapshot => options.env("AEP_SNAPSHOT", self.directory.join("snapshot").display()),
+                RestartStorage::History | RestartStorage::Crash => options.env("AEP_HISTORY", "on"),
             };
             configure(options);
         })
@@ -50,8 +50,8 @@ impl Site {
 
     fn stop(&self, mut relay: Relay) {
         match self.restart {
-            Restart::Crash => relay.kill(),
-            Restart::Snapshot | Restart::History => assert!(relay.term().success()),
+            RestartStorage::Crash => relay.kill(),
+            RestartStorage::Snapshot | RestartStorage::History => assert!(relay.terminate().success()),
         }
     }
 
@@ -65,28 +65,28 @@ fn start(cores: usize) -> Relay {
 }
 
 /// Builds a question whose id is its session's name.
-fn ask(session: &str) -> EventBuilder {
+fn question_event(session: &str) -> EventBuilder {
     event(session, 1).kind("attention.requested").id(session)
 }
 
-fn outcome(kind: &str, session: &str) -> EventBuilder {
-    event(session, 2).kind(kind).text("subject", session)
+fn outcome_event(kind: &str, session: &str) -> EventBuilder {
+    event(session, 2).kind(kind).string_field("subject", session)
 }
 
 #[track_caller]
-fn page(relay: &Relay, parameters: &[(&str, &str)]) -> Value {
-    let response = relay.get(&query("/questions", parameters));
+fn fetch_page(relay: &Relay, parameters: &[(&str, &str)]) -> Value {
+    let response = relay.get(&path_with_query("/questions", parameters));
     assert_eq!(response.status, 200, "{}", response.text());
     response.json()
 }
 
 /// Returns the items of all pages.
 #[track_caller]
-fn items(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
+fn fetch_all_questions(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
     let mut items = Vec::new();
     let mut before = Some(String::new());
     while let Some(token) = before {
-        let page = page(relay, &[parameters, &[("before", &token)]].concat());
+        let page = fetch_page(relay, &[parameters, &[("before", &token)]].concat());
         items.extend(page["questions"].as_array().unwrap().iter().cloned());
         before = page["next"].as_str().map(str::to_owned);
     }
@@ -94,14 +94,14 @@ fn items(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value> {
 }
 
 #[track_caller]
-fn ids(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<String> {
-    items(relay, parameters).iter().map(|item| item["event"]["id"].as_str().unwrap().to_owned()).collect()
+fn question_ids(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<String> {
+    fetch_all_questions(relay, parameters).iter().map(|item| item["event"]["id"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Returns why a session's question cannot be answered, or "".
 #[track_caller]
-fn reason(relay: &Relay, session: &str) -> String {
-    let item = &items(relay, &[("session", session)])[0];
+fn unanswerable_reason(relay: &Relay, session: &str) -> String {
+    let item = &fetch_all_questions(relay, &[("session", session)])[0];
     assert_eq!(item["answerable"], item["reason"].is_null());
     item["reason"].as_str().unwrap_or_default().to_owned()
 }
@@ -111,9 +111,9 @@ fn publish_each(relay: &Relay, events: &[EventBuilder]) {
 }
 
 fn asking_agent(relay: &Relay, session: &str) -> Ws {
-    let mut agent = Ws::hello(relay, "emitter", session);
-    agent.text(ask(session).build());
-    agent.sync();
+    let mut agent = Ws::connect_as(relay, "emitter", session);
+    agent.send_text(question_event(session).build());
+    agent.sync_with_ping();
     agent
 }
 
@@ -122,18 +122,18 @@ fn questions_outlive_the_eviction_of_their_sessions() {
     let relay = start(4);
     let sessions: Vec<String> = (0..5000).map(|number| format!("session-{number}")).collect();
     for (number, hundred) in sessions.chunks(100).enumerate() {
-        let mut events: Vec<String> = hundred.iter().map(|session| ask(session).build()).collect();
-        events.extend(hundred.iter().skip(1).map(|session| outcome("attention.resolved", session).build()));
+        let mut events: Vec<String> = hundred.iter().map(|session| question_event(session).build()).collect();
+        events.extend(hundred.iter().skip(1).map(|session| outcome_event("attention.resolved", session).build()));
         relay.publish(&events);
-        assert_eq!(ids(&relay, &[]).len(), number + 1);
+        assert_eq!(question_ids(&relay, &[]).len(), number + 1);
     }
     let waiting: Vec<String> = sessions.iter().step_by(100).rev().cloned().collect();
-    assert_eq!(ids(&relay, &[]), waiting);
-    assert_eq!(ids(&relay, &[("limit", "7")]), waiting);
-    assert_eq!(relay.count("sessions"), 500);
-    assert_eq!(page(&relay, &[]).get("incomplete"), None);
-    publish_each(&relay, &[event("session-0", 0).epoch(1), outcome("attention.answered", "session-100")]);
-    assert_eq!(ids(&relay, &[]), waiting[..48]);
+    assert_eq!(question_ids(&relay, &[]), waiting);
+    assert_eq!(question_ids(&relay, &[("limit", "7")]), waiting);
+    assert_eq!(relay.health_count("sessions"), 500);
+    assert_eq!(fetch_page(&relay, &[]).get("incomplete"), None);
+    publish_each(&relay, &[event("session-0", 0).epoch(1), outcome_event("attention.answered", "session-100")]);
+    assert_eq!(question_ids(&relay, &[]), waiting[..48]);
 }
 
 #[test]
@@ -141,65 +141,69 @@ fn a_search_through_thousands_of_questions_finds_every_match() {
     let relay = start(1);
     let agent_of = |number: usize| if number.is_multiple_of(1500) { "rare" } else { "common" };
     let events: Vec<String> =
-        (0..4000).map(|number| ask(&format!("s{number}")).agent(agent_of(number)).build()).collect();
+        (0..4000).map(|number| question_event(&format!("s{number}")).agent(agent_of(number)).build()).collect();
     relay.publish(&events);
-    assert_eq!(ids(&relay, &[("filter", r#"{"agent":"rare"}"#)]), ["s3000", "s1500", "s0"]);
-    assert_eq!(ids(&relay, &[("limit", "1000")]).len(), 4000);
+    assert_eq!(question_ids(&relay, &[("filter", r#"{"agent":"rare"}"#)]), ["s3000", "s1500", "s0"]);
+    assert_eq!(question_ids(&relay, &[("limit", "1000")]).len(), 4000);
 }
 
 #[test]
 fn parameters_select_questions_and_lower_their_capture_level() {
     let relay = start(3);
-    let secret = ask("a").capture("full").data(r#"{"kind":"permission","prompt":"secret"}"#);
-    publish_each(&relay, &[secret.clone(), ask("b").text("time", "2026-03-02T00:00:00Z")]);
-    assert_eq!(items(&relay, &[("session", "a")])[0]["event"], secret.build().parse::<Value>().unwrap());
-    assert!(!page(&relay, &[("capture", "metadata")]).to_string().contains("secret"));
-    assert_eq!(ids(&relay, &[("filter", r#"{"session":"b"}"#)]), ["b"]);
-    assert_eq!(ids(&relay, &[("since", "2026-03-01T13:00:00Z")]), ["b"]);
-    assert_eq!(ids(&relay, &[("until", "2026-03-01T13:00:00Z")]), ["a"]);
-    assert_eq!(ids(&relay, &[("limit", "0")]), [""; 0]);
+    let secret = question_event("a").capture("full").data(r#"{"kind":"permission","prompt":"secret"}"#);
+    publish_each(&relay, &[secret.clone(), question_event("b").string_field("time", "2026-03-02T00:00:00Z")]);
+    assert_eq!(fetch_all_questions(&relay, &[("session", "a")])[0]["event"], secret.build().parse::<Value>().unwrap());
+    assert!(!fetch_page(&relay, &[("capture", "metadata")]).to_string().contains("secret"));
+    assert_eq!(question_ids(&relay, &[("filter", r#"{"session":"b"}"#)]), ["b"]);
+    assert_eq!(question_ids(&relay, &[("since", "2026-03-01T13:00:00Z")]), ["b"]);
+    assert_eq!(question_ids(&relay, &[("until", "2026-03-01T13:00:00Z")]), ["a"]);
+    assert_eq!(question_ids(&relay, &[("limit", "0")]), [""; 0]);
     for invalid in ["limit=x", "before=x", "before=1-1", "since=x"] {
-        relay.get(&format!("/questions?{invalid}")).expect_refusal(400, "bad-request");
+        relay.get(&format!("/questions?{invalid}")).expect_error(400, "bad-request");
     }
-    relay.get("/questions?filter=x").expect_refusal(400, "invalid-filter");
+    relay.get("/questions?filter=x").expect_error(400, "invalid-filter");
     assert_eq!(relay.get("/events").json()["capabilities"]["experimental"]["questions"]["endpoint"], "/questions");
 }
 
 #[test]
 fn a_stream_from_the_first_pages_cursor_has_every_later_change() {
     let relay = start(4);
-    publish_each(&relay, &[ask("a"), ask("b")]);
-    let first = page(&relay, &[("limit", "1")]);
-    let later = [outcome("attention.resolved", "a").build(), event("a", 3).kind("attention.requested").build()];
+    publish_each(&relay, &[question_event("a"), question_event("b")]);
+    let first = fetch_page(&relay, &[("limit", "1")]);
+    let later = [outcome_event("attention.resolved", "a").build(), event("a", 3).kind("attention.requested").build()];
     relay.publish(&later);
-    assert_eq!(page(&relay, &[("before", first["next"].as_str().unwrap())])["questions"], json!([]));
-    assert_eq!(CursorStream::resume(&relay, "{}", first["cursor"].as_str().unwrap()).replay(), replayed(&[], &later));
+    assert_eq!(fetch_page(&relay, &[("before", first["next"].as_str().unwrap())])["questions"], json!([]));
+    assert_eq!(
+        CursorStream::resume(&relay, "{}", first["cursor"].as_str().unwrap()).read_replay(),
+        replay_result(&[], &later)
+    );
 }
 
 #[test]
-fn the_reason_says_what_an_answer_would_get() {
+fn unanswerable_reason_matches_the_error_that_an_answer_would_get() {
     let relay = start(3);
-    publish_each(&relay, &[ask("posted"), ask("local").data(TERMINAL)]);
+    publish_each(&relay, &[question_event("posted"), question_event("local").data(TERMINAL)]);
     let _agent = asking_agent(&relay, "connected");
-    let mut deaf = Ws::hello_with(&relay, "emitter", "deaf", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    deaf.text(ask("deaf").build());
-    deaf.sync();
-    let reasons = ["posted", "local", "connected", "deaf"].map(|session| reason(&relay, session));
+    let mut deaf =
+        Ws::connect_with_capabilities(&relay, "emitter", "deaf", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    deaf.send_text(question_event("deaf").build());
+    deaf.sync_with_ping();
+    let reasons = ["posted", "local", "connected", "deaf"].map(|session| unanswerable_reason(&relay, session));
     assert_eq!(reasons, ["no-route", "terminal", "", "unsupported"]);
-    deaf.text(event("connected", 2).build());
-    deaf.sync();
-    assert_eq!(reason(&relay, "connected"), "ambiguous");
+    deaf.send_text(event("connected", 2).build());
+    deaf.sync_with_ping();
+    assert_eq!(unanswerable_reason(&relay, "connected"), "ambiguous");
 
-    let without_token = Relay::plain();
+    let without_token = Relay::start_default();
     let _agent = asking_agent(&without_token, "connected");
-    assert_eq!(reason(&without_token, "connected"), "unauthorized");
+    assert_eq!(unanswerable_reason(&without_token, "connected"), "unauthorized");
 }
 
 #[test]
 fn a_request_that_arrives_after_a_later_epoch_is_not_listed() {
     let relay = start(2);
-    publish_each(&relay, &[event("s", 0).epoch(1), ask("s"), ask("other")]);
-    assert_eq!(ids(&relay, &[]), ["other"]);
+    publish_each(&relay, &[event("s", 0).epoch(1), question_event("s"), question_event("other")]);
+    assert_eq!(question_ids(&relay, &[]), ["other"]);
 }
 
 #[test]
@@ -210,65 +214,71 @@ fn metrics_follow_the_questions_and_their_expiry_without_a_request() {
     let gauges = || (relay.metric("open_questions", ""), relay.metric("oldest_question_seconds", "") / 3600);
     let expiry = json!({"expires_at": time(now + Duration::from_secs(1))}).to_string();
     let hours_ago = |hours: u64| time(now - Duration::from_secs(hours * 3600));
-    publish_each(&relay, &[ask("a").text("time", &hours_ago(5)).data(&expiry), ask("b").text("time", &hours_ago(2))]);
+    publish_each(
+        &relay,
+        &[
+            question_event("a").string_field("time", &hours_ago(5)).data(&expiry),
+            question_event("b").string_field("time", &hours_ago(2)),
+        ],
+    );
     wait_until("only the question without an expiry counts", || gauges() == (1, 2));
-    assert_eq!(ids(&relay, &[]), ["b"]);
-    publish_each(&relay, &[outcome("attention.answered", "b")]);
+    assert_eq!(question_ids(&relay, &[]), ["b"]);
+    publish_each(&relay, &[outcome_event("attention.answered", "b")]);
     wait_until("no question counts", || gauges() == (0, 0));
 }
 
 #[test]
 fn open_and_moved_questions_survive_a_restart_with_other_cores() {
     for restart in RESTARTS {
-        let site = Site::new(restart);
+        let site = RelayLauncher::new(restart);
         let mut relay = site.start(3, |_| {});
-        let moved = |session| outcome("attention.timeout", session).data(TERMINAL);
+        let moved = |session| outcome_event("attention.timeout", session).data(TERMINAL);
         let announcement = event("announced", 3).kind("attention.requested").data(TERMINAL);
         let sessions = ["open", "answered", "restarted", "moved", "continued", "announced", "erased"];
-        publish_each(&relay, &sessions.map(ask));
+        publish_each(&relay, &sessions.map(question_event));
         publish_each(&relay, &[moved("moved"), moved("continued"), moved("announced"), announcement]);
         publish_each(&relay, &[event("open", 2).kind("tool.requested"), event("restarted", 0).epoch(1)]);
         publish_each(
             &relay,
-            &[outcome("attention.answered", "answered"), event("continued", 3).kind("tool.requested")],
+            &[outcome_event("attention.answered", "answered"), event("continued", 3).kind("tool.requested")],
         );
         assert_eq!(relay.request("DELETE", "/history?session=erased", &[], b"").json()["erased"], true);
-        assert_eq!(ids(&relay, &[]), ["announced", "moved", "open"]);
-        let before = items(&relay, &[]);
+        assert_eq!(question_ids(&relay, &[]), ["announced", "moved", "open"]);
+        let before = fetch_all_questions(&relay, &[]);
         for cores in [5, 1] {
             site.stop(relay);
             relay = site.start(cores, |_| {});
-            assert_eq!(items(&relay, &[]), before, "{restart:?}");
+            assert_eq!(fetch_all_questions(&relay, &[]), before, "{restart:?}");
             wait_until("the metric counts them", || relay.metric("open_questions", "") == 3);
         }
         publish_each(&relay, &[event("moved", 3).kind("tool.completed"), event("open", 0).epoch(1)]);
-        assert_eq!(ids(&relay, &[]), ["announced"]);
+        assert_eq!(question_ids(&relay, &[]), ["announced"]);
     }
 }
 
 #[test]
 fn a_waiting_agent_that_reconnects_after_a_restart_can_be_answered() {
     for restart in RESTARTS {
-        let site = Site::new(restart);
+        let site = RelayLauncher::new(restart);
         let relay = site.start(3, |_| {});
         let _connected = asking_agent(&relay, "socket");
         // This agent takes commands on its WebSocket, but posts its question.
-        let mut poster = Ws::hello(&relay, "emitter", "posted");
-        poster.text(event("posted", 0).build());
-        poster.sync();
-        publish_each(&relay, &[ask("posted")]);
-        if restart == Restart::Crash {
+        let mut poster = Ws::connect_as(&relay, "emitter", "posted");
+        poster.send_text(event("posted", 0).build());
+        poster.sync_with_ping();
+        publish_each(&relay, &[question_event("posted")]);
+        if restart == RestartStorage::Crash {
             let claimed = || site.database().query_row("SELECT count(client) FROM question", [], |row| row.get(0));
             wait_until("the claims are stored", || claimed() == Ok(2));
         }
         site.stop(relay);
         let relay = site.start(2, |_| {});
-        let _stranger = Ws::hello(&relay, "emitter", "stranger");
-        let mut sender = Ws::hello(&relay, "consumer", "page");
+        let _stranger = Ws::connect_as(&relay, "emitter", "stranger");
+        let mut sender = Ws::connect_as(&relay, "consumer", "page");
         for session in ["socket", "posted"] {
-            assert_eq!(reason(&relay, session), "no-route");
-            let mut agent = Ws::hello(&relay, "emitter", session);
-            wait_until("the question can be answered", || reason(&relay, session).is_empty());
+            assert_eq!(unanswerable_reason(&relay, session), "no-route");
+            let mut agent = Ws::connect_as(&relay, "emitter", session);
+            wait_until("the question can be answered", || unanswerable_reason(&relay, session).is_empty());
             expect_routed(&mut sender, session, &mut agent);
         }
     }
@@ -277,55 +287,67 @@ fn a_waiting_agent_that_reconnects_after_a_restart_can_be_answered() {
 #[test]
 #[ignore = "needs libfaketime"]
 fn a_waiting_agent_gets_its_claim_back_after_hours_but_a_question_ends_with_the_history() {
-    let site = Site::new(Restart::History);
-    let clock = Clock::new();
-    let relay = site.start(2, |options| _ = clock.preload(options).env("AEP_HISTORY_AGE", "1d"));
+    let site = RelayLauncher::new(RestartStorage::History);
+    let clock = FakeClock::new();
+    let relay = site.start(2, |options| _ = clock.apply_to(options).env("AEP_HISTORY_AGE", "1d"));
     drop(asking_agent(&relay, "s"));
-    wait_until("the agent is gone", || reason(&relay, "s") == "no-route");
+    wait_until("the agent is gone", || unanswerable_reason(&relay, "s") == "no-route");
     clock.set(5 * 3600);
-    let _agent = Ws::hello(&relay, "emitter", "s");
-    wait_until("the question can be answered", || reason(&relay, "s").is_empty());
-    publish_each(&relay, &[ask("later")]);
+    let _agent = Ws::connect_as(&relay, "emitter", "s");
+    wait_until("the question can be answered", || unanswerable_reason(&relay, "s").is_empty());
+    publish_each(&relay, &[question_event("later")]);
     clock.set(26 * 3600);
-    wait_until("the older question has expired", || ids(&relay, &[]) == ["later"]);
+    wait_until("the older question has expired", || question_ids(&relay, &[]) == ["later"]);
     site.stop(relay);
-    let relay = site.start(2, |options| _ = clock.preload(options).env("AEP_HISTORY_AGE", "1d"));
-    assert_eq!(ids(&relay, &[]), ["later"]);
+    let relay = site.start(2, |options| _ = clock.apply_to(options).env("AEP_HISTORY_AGE", "1d"));
+    assert_eq!(question_ids(&relay, &[]), ["later"]);
 }
 
 #[test]
 fn an_overflow_is_reported_also_after_a_restart() {
     for restart in RESTARTS {
-        let site = Site::new(restart);
+        let site = RelayLauncher::new(restart);
         let small = |options: &mut Options| _ = options.env("AEP_MAX_BODY", "256KiB").env("AEP_BUFFER_BYTES", "4MiB");
         let relay = site.start(1, small);
-        let large = ask("large").capture("full").data(&json!({"prompt": "x".repeat(100_000)}).to_string());
+        let large = question_event("large").capture("full").data(&json!({"prompt": "x".repeat(100_000)}).to_string());
         publish_each(&relay, &[large]);
-        let listed = page(&relay, &[]);
+        let listed = fetch_page(&relay, &[]);
         assert_eq!((&listed["questions"][0]["truncated"], listed.get("incomplete")), (&json!(true), None));
         assert!(listed.to_string().len() < 1000);
-        relay.publish(&(0..100).map(|number| ask(&format!("s{number}")).build()).collect::<Vec<_>>());
-        let kept = ids(&relay, &[]);
-        assert_eq!((&*kept[0], &page(&relay, &[])["incomplete"]), ("s99", &json!(true)));
+        relay.publish(&(0..100).map(|number| question_event(&format!("s{number}")).build()).collect::<Vec<_>>());
+        let kept = question_ids(&relay, &[]);
+        assert_eq!((&*kept[0], &fetch_page(&relay, &[])["incomplete"]), ("s99", &json!(true)));
         wait_until("the loss is counted", || relay.metric("questions_dropped", "") as usize == 101 - kept.len());
         site.stop(relay);
         let relay = site.start(1, small);
-        assert_eq!((ids(&relay, &[]), &page(&relay, &[])["incomplete"]), (kept, &json!(true)), "{restart:?}");
+        assert_eq!(
+            (question_ids(&relay, &[]), &fetch_page(&relay, &[])["incomplete"]),
+            (kept, &json!(true)),
+            "{restart:?}"
+        );
     }
 }
 
 #[test]
-fn the_questions_of_a_history_from_before_the_list_are_found() {
-    let site = Site::new(Restart::History);
+fn questions_are_found_in_a_history_older_than_the_question_list() {
+    let site = RelayLauncher::new(RestartStorage::History);
     let relay = site.start(2, |_| {});
-    publish_each(&relay, &[ask("open"), ask("closed"), outcome("attention.resolved", "closed"), ask("moved")]);
-    publish_each(&relay, &[outcome("attention.timeout", "moved").agent("codex")]);
-    let before = items(&relay, &[]);
+    publish_each(
+        &relay,
+        &[
+            question_event("open"),
+            question_event("closed"),
+            outcome_event("attention.resolved", "closed"),
+            question_event("moved"),
+        ],
+    );
+    publish_each(&relay, &[outcome_event("attention.timeout", "moved").agent("codex")]);
+    let before = fetch_all_questions(&relay, &[]);
     site.stop(relay);
     site.database().execute_batch(BACK_TO_SCHEMA_5).unwrap();
     for _restart in 0..2 {
         let relay = site.start(3, |_| {});
-        assert_eq!((items(&relay, &[]), before.len()), (before.clone(), 2));
+        assert_eq!((fetch_all_questions(&relay, &[]), before.len()), (before.clone(), 2));
         let rows = || site.database().query_row("SELECT count(*) FROM question", [], |row| row.get(0));
         wait_until("only the open questions have a row", || rows() == Ok(2));
         site.stop(relay);
@@ -333,97 +355,98 @@ fn the_questions_of_a_history_from_before_the_list_are_found() {
 }
 
 #[test]
-fn the_questions_of_a_snapshot_from_before_the_list_are_found() {
-    let site = Site::new(Restart::Snapshot);
-    let open = ask("open").build();
-    let closed = [ask("closed").build(), outcome("attention.resolved", "closed").build()].join("\n");
+fn questions_are_found_in_a_snapshot_older_than_the_question_list() {
+    let site = RelayLauncher::new(RestartStorage::Snapshot);
+    let open = question_event("open").build();
+    let closed = [question_event("closed").build(), outcome_event("attention.resolved", "closed").build()].join("\n");
     let sessions = format!("{{\"session\":\"open\"}}\n{open}\n\n{{\"session\":\"closed\"}}\n{closed}\n\n");
     let content = format!("{{\"aep-relay-snapshot\":1}}\n{sessions}");
     let sum = crc32fast::hash(content.as_bytes());
     let last_line = format!("{{\"sessions\":2,\"events\":3,\"crc32\":\"{sum:08x}\"}}\n");
     fs::write(site.directory.join("snapshot"), content + &last_line).unwrap();
-    assert_eq!(ids(&site.start(2, |_| {}), &[]), ["open"]);
+    assert_eq!(question_ids(&site.start(2, |_| {}), &[]), ["open"]);
 }
 
 #[test]
 fn further_sockets_of_an_agent_do_not_take_its_restored_claim() {
     let relay = start(3);
     drop(asking_agent(&relay, "s"));
-    wait_until("the agent is gone", || reason(&relay, "s") == "no-route");
-    let mut agent = Ws::hello(&relay, "emitter", "s");
-    wait_until("the claim is restored", || reason(&relay, "s").is_empty());
-    Ws::hello(&relay, "emitter", "s").close();
-    wait_until("the second socket is gone", || relay.count("connections") == 1);
-    let mut third = Ws::hello(&relay, "emitter", "s");
-    third.sync();
-    expect_routed(&mut Ws::hello(&relay, "consumer", "page"), "s", &mut agent);
+    wait_until("the agent is gone", || unanswerable_reason(&relay, "s") == "no-route");
+    let mut agent = Ws::connect_as(&relay, "emitter", "s");
+    wait_until("the claim is restored", || unanswerable_reason(&relay, "s").is_empty());
+    Ws::connect_as(&relay, "emitter", "s").close();
+    wait_until("the second socket is gone", || relay.health_count("connections") == 1);
+    let mut third = Ws::connect_as(&relay, "emitter", "s");
+    third.sync_with_ping();
+    expect_routed(&mut Ws::connect_as(&relay, "consumer", "page"), "s", &mut agent);
 }
 
 /// Asks a question in the session `s` that names no call, and moves it to the terminal.
-fn ask_and_move(relay: &Relay, seq: u64, id: &str) {
-    let timeout = event("s", seq + 1).kind("attention.timeout").text("subject", id).agent("codex");
+fn ask_and_move_to_terminal(relay: &Relay, seq: u64, id: &str) {
+    let timeout = event("s", seq + 1).kind("attention.timeout").string_field("subject", id).agent("codex");
     publish_each(relay, &[event("s", seq).kind("attention.requested").id(id), timeout]);
 }
 
 /// Lets a call close the first of two moved questions.
-fn close_first_of_two(relay: &Relay) {
-    ask_and_move(relay, 1, "first");
-    ask_and_move(relay, 3, "second");
+fn close_first_of_two_questions(relay: &Relay) {
+    ask_and_move_to_terminal(relay, 1, "first");
+    ask_and_move_to_terminal(relay, 3, "second");
     publish_each(relay, &[event("s", 5).kind("tool.requested").id("call")]);
-    assert_eq!(ids(relay, &[]), ["second"]);
+    assert_eq!(question_ids(relay, &[]), ["second"]);
 }
 
 #[test]
 fn a_call_that_closed_one_moved_question_closes_no_other_after_a_restart() {
     for restart in RESTARTS {
-        let site = Site::new(restart);
+        let site = RelayLauncher::new(restart);
         let relay = site.start(2, |_| {});
-        close_first_of_two(&relay);
+        close_first_of_two_questions(&relay);
         site.stop(relay);
         let relay = site.start(2, |_| {});
-        assert_eq!(ids(&relay, &[]), ["second"], "{restart:?}");
-        publish_each(&relay, &[event("s", 6).kind("tool.completed").text("cause", "call")]);
-        assert_eq!(ids(&relay, &[]), ["second"], "{restart:?}");
+        assert_eq!(question_ids(&relay, &[]), ["second"], "{restart:?}");
+        publish_each(&relay, &[event("s", 6).kind("tool.completed").string_field("cause", "call")]);
+        assert_eq!(question_ids(&relay, &[]), ["second"], "{restart:?}");
         publish_each(&relay, &[event("s", 7).kind("tool.requested")]);
-        assert_eq!(ids(&relay, &[]), [""; 0]);
+        assert_eq!(question_ids(&relay, &[]), [""; 0]);
     }
 }
 
 #[test]
 fn the_result_of_a_call_that_closed_a_question_closes_no_later_one_after_a_restart() {
-    let site = Site::new(Restart::History);
+    let site = RelayLauncher::new(RestartStorage::History);
     let relay = site.start(2, |_| {});
-    close_first_of_two(&relay);
-    ask_and_move(&relay, 6, "third");
-    publish_each(&relay, &[event("s", 8).kind("tool.completed").text("cause", "call")]);
-    publish_each(&relay, &[event("s", 9).kind("attention.resolved").text("subject", "second")]);
+    close_first_of_two_questions(&relay);
+    ask_and_move_to_terminal(&relay, 6, "third");
+    publish_each(&relay, &[event("s", 8).kind("tool.completed").string_field("cause", "call")]);
+    publish_each(&relay, &[event("s", 9).kind("attention.resolved").string_field("subject", "second")]);
     site.stop(relay);
-    assert_eq!(ids(&site.start(2, |_| {}), &[]), ["third"]);
+    assert_eq!(question_ids(&site.start(2, |_| {}), &[]), ["third"]);
 }
 
 #[test]
 fn a_restart_remembers_a_call_that_closed_the_only_question() {
-    let site = Site::new(Restart::History);
+    let site = RelayLauncher::new(RestartStorage::History);
     let relay = site.start(2, |_| {});
-    ask_and_move(&relay, 1, "first");
+    ask_and_move_to_terminal(&relay, 1, "first");
     publish_each(&relay, &[event("s", 3).kind("tool.requested").id("call")]);
     site.stop(relay);
     let relay = site.start(3, |_| {});
-    ask_and_move(&relay, 4, "second");
-    publish_each(&relay, &[event("s", 6).kind("tool.completed").text("cause", "call")]);
-    assert_eq!(ids(&relay, &[]), ["second"]);
+    ask_and_move_to_terminal(&relay, 4, "second");
+    publish_each(&relay, &[event("s", 6).kind("tool.completed").string_field("cause", "call")]);
+    assert_eq!(question_ids(&relay, &[]), ["second"]);
 }
 
 #[test]
 fn a_call_closes_its_moved_question_in_a_history_that_has_not_recorded_that() {
     for cause in ["upgrade", "import", "failed write"] {
-        let site = Site::new(if cause == "import" { Restart::Snapshot } else { Restart::History });
+        let site =
+            RelayLauncher::new(if cause == "import" { RestartStorage::Snapshot } else { RestartStorage::History });
         let relay = site.start(2, |_| {});
         if cause == "failed write" {
             let refusal = "CREATE TRIGGER refusal BEFORE DELETE ON question BEGIN SELECT RAISE(ABORT, 'refused'); END";
             site.database().execute_batch(refusal).unwrap();
         }
-        close_first_of_two(&relay);
+        close_first_of_two_questions(&relay);
         site.stop(relay);
         match cause {
             "upgrade" => site.database().execute_batch(BACK_TO_SCHEMA_5).unwrap(),
@@ -432,7 +455,7 @@ fn a_call_closes_its_moved_question_in_a_history_that_has_not_recorded_that() {
         }
         for start in 0..3 {
             let relay = site.start(2, |options| _ = options.env("AEP_HISTORY", "on"));
-            assert_eq!(ids(&relay, &[]), ["second"], "{cause}, start {start}");
+            assert_eq!(question_ids(&relay, &[]), ["second"], "{cause}, start {start}");
             site.stop(relay);
         }
     }
@@ -440,23 +463,23 @@ fn a_call_closes_its_moved_question_in_a_history_that_has_not_recorded_that() {
 
 #[test]
 fn a_history_that_imports_a_snapshot_reports_the_questions_that_its_table_had_dropped() {
-    let site = Site::new(Restart::Snapshot);
+    let site = RelayLauncher::new(RestartStorage::Snapshot);
     let relay = site.start(1, |options| _ = options.env("AEP_BUFFER", 200));
     relay.publish(&Vec::from_iter((0..201).map(|seq| event("s", seq).kind("attention.requested").build())));
     site.stop(relay);
     let relay = site.start(1, |options| _ = options.env("AEP_HISTORY", "on"));
-    assert_eq!((ids(&relay, &[]).len(), &page(&relay, &[])["incomplete"]), (200, &json!(true)));
+    assert_eq!((question_ids(&relay, &[]).len(), &fetch_page(&relay, &[])["incomplete"]), (200, &json!(true)));
 }
 
 #[test]
 fn a_history_that_imports_a_snapshot_reports_the_questions_whose_events_were_evicted() {
     for (sessions, incomplete) in [(&["b", "c"][..], Value::Null), (&["a", "b", "c"], json!(true))] {
-        let site = Site::new(Restart::Snapshot);
+        let site = RelayLauncher::new(RestartStorage::Snapshot);
         let relay = site.start(2, |_| {});
-        sessions.iter().for_each(|session| publish_each(&relay, &[ask(session)]));
+        sessions.iter().for_each(|session| publish_each(&relay, &[question_event(session)]));
         site.stop(relay);
         let relay = site.start(2, |options| _ = options.env("AEP_HISTORY", "on"));
-        assert_eq!(ids(&relay, &[]), ["c", "b"]);
-        assert_eq!(page(&relay, &[])["incomplete"], incomplete);
+        assert_eq!(question_ids(&relay, &[]), ["c", "b"]);
+        assert_eq!(fetch_page(&relay, &[])["incomplete"], incomplete);
     }
 }

@@ -13,16 +13,18 @@ use crate::support::{Relay, require};
 const ADDRESS: &str = "http://127.0.0.1:8787";
 
 /// Returns the path and text of the README and of every page under `docs/`.
-pub fn pages() -> BTreeMap<String, String> {
+pub fn manual_pages() -> BTreeMap<String, String> {
     let docs = files_under("docs").into_iter().filter(|path| path.ends_with(".md"));
-    docs.chain(["README.md".to_owned()]).map(|path| (path.clone(), page(&path))).collect()
+    docs.chain(["README.md".to_owned()]).map(|path| (path.clone(), read_page(&path))).collect()
 }
 
 /// Returns the paths of the files in a folder and its subfolders, without build output.
 pub fn files_under(folder: &str) -> Vec<String> {
-    let names = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().file_name());
+    let names = fs::read_dir(repository_root().join(folder)).unwrap().map(|entry| entry.unwrap().file_name());
     let paths = names.filter(|name| name != "target").map(|name| format!("{folder}/{}", name.display()));
-    paths.flat_map(|path| if root().join(&path).is_dir() { files_under(&path) } else { vec![path] }).collect()
+    paths
+        .flat_map(|path| if repository_root().join(&path).is_dir() { files_under(&path) } else { vec![path] })
+        .collect()
 }
 
 /// Returns each command and its expected output from the code blocks that open with `fence`.
@@ -48,7 +50,7 @@ fn console_lines(text: &str, fence: &str) -> Vec<(String, String)> {
 }
 
 /// What a shell prints.
-fn shell(script: &str) -> String {
+fn run_shell(script: &str) -> String {
     let output = Command::new("sh").args(["-c", script]).output().unwrap();
     String::from_utf8(output.stdout).unwrap()
 }
@@ -59,14 +61,14 @@ fn shell(script: &str) -> String {
 fn console_examples_print_what_the_pages_show() {
     require::program("curl");
     let mut commands = 0;
-    for (path, text) in pages() {
+    for (path, text) in manual_pages() {
         let mut relay = None;
         for (command, expected) in console_lines(&text, "```console") {
             assert!(command.contains(ADDRESS), "{path}: use a `text` block if this cannot run here: {command}");
-            let address = relay.get_or_insert_with(Relay::plain).address();
+            let address = relay.get_or_insert_with(Relay::start_default).address();
             let command = command.replace(ADDRESS, &format!("http://{address}"));
             // Response bodies have no final newline.
-            assert_eq!(shell(&command).trim_end(), expected.trim_end(), "{path}: {command}");
+            assert_eq!(run_shell(&command).trim_end(), expected.trim_end(), "{path}: {command}");
             commands += 1;
         }
     }
@@ -74,7 +76,7 @@ fn console_examples_print_what_the_pages_show() {
 }
 
 /// Ids and times of the relay's own are others in every run.
-fn without_chance(printed: &str) -> String {
+fn mask_ids_and_times(printed: &str) -> String {
     let is_time = |word: &str| word.len() == 24 && word.starts_with("20") && word.ends_with('Z');
     let known = |word| match word {
         word if is_time(word) => "TIME",
@@ -89,9 +91,9 @@ fn without_chance(printed: &str) -> String {
 #[ignore = "needs curl"]
 fn sessions_example_prints_what_the_page_shows() {
     require::program("curl");
-    let lines = console_lines(&page("docs/guide/work-queues.md"), "```console sessions");
+    let lines = console_lines(&read_page("docs/guide/work-queues.md"), "```console sessions");
     assert!(lines.len() >= 8, "the sessions example was not found");
-    let directory = crate::support::scratch("readme");
+    let directory = crate::support::scratch_path("readme");
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
     });
@@ -99,16 +101,16 @@ fn sessions_example_prints_what_the_page_shows() {
     let end = "\necho; echo END\n";
     let script: String = lines.iter().flat_map(|(command, _)| [command.as_str(), end]).collect();
     let script = script.replace(ADDRESS, &format!("http://{}", relay.address())).replace("-m 3 ", "-m 8 ");
-    let printed = shell(&script);
+    let printed = run_shell(&script);
     for ((command, expected), printed) in lines.iter().zip(printed.split("END\n")) {
-        assert_eq!(without_chance(printed), without_chance(expected), "{command}");
+        assert_eq!(mask_ids_and_times(printed), mask_ids_and_times(expected), "{command}");
     }
     drop(relay);
     fs::remove_dir_all(directory).unwrap();
 }
 
 /// Names, secrets and numbers are others in every run.
-fn without_numbers(printed: &str) -> String {
+fn mask_names_and_numbers(printed: &str) -> String {
     let is_word = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     let mut words: Vec<&str> = printed.trim().split(|c| !is_word(c)).filter(|word| !word.is_empty()).collect();
     words.retain(|word| word.len() < 36 && !word.bytes().all(|byte| byte.is_ascii_digit()));
@@ -119,10 +121,10 @@ fn without_numbers(printed: &str) -> String {
 #[ignore = "needs the device-client example"]
 fn devices_example_prints_what_the_page_shows() {
     let client = Path::new(env!("CARGO_BIN_EXE_aep-relay")).with_file_name("examples").join("device-client");
-    require::present("the device-client example", "cargo build --examples", client.exists().then_some(()));
-    let lines = console_lines(&page("docs/guide/devices.md"), "```console devices");
+    require::unwrap_or_explain("the device-client example", "cargo build --examples", client.exists().then_some(()));
+    let lines = console_lines(&read_page("docs/guide/devices.md"), "```console devices");
     assert!(lines.len() >= 5, "the devices example was not found");
-    let directory = crate::support::scratch("readme-devices");
+    let directory = crate::support::scratch_path("readme-devices");
     let relay = Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
     });
@@ -135,33 +137,33 @@ fn devices_example_prints_what_the_page_shows() {
         .replace("desktop.log", directory.join("desktop.log").to_str().unwrap())
         .replace("--token", &url);
     let expected: String = lines.iter().map(|(_, output)| output.as_str()).collect();
-    assert_eq!(without_numbers(&shell(&script)), without_numbers(&expected), "{script}");
+    assert_eq!(mask_names_and_numbers(&run_shell(&script)), mask_names_and_numbers(&expected), "{script}");
     drop(relay);
     fs::remove_dir_all(directory).unwrap();
 }
 
-pub fn root() -> &'static Path {
+pub fn repository_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-pub fn page(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+pub fn read_page(path: &str) -> String {
+    fs::read_to_string(repository_root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// Returns the words of `text` that begin with `prefix`. A word consists of letters, digits, `_` and `-`.
-fn words<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
+fn words_with_prefix<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
     let all = text.split(|c: char| !c.is_ascii_alphanumeric() && !"_-".contains(c));
     all.filter(|word| word.len() > prefix.len() && word.starts_with(prefix)).collect()
 }
 
 #[test]
 fn documented_metrics_are_served() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let response = relay.request("GET", "/metrics", &[], b"");
     let exposition = response.text().to_owned();
-    let served = words(&exposition, "aep_relay_");
-    for (path, text) in pages() {
-        let unknown = &words(&text, "aep_relay_") - &served;
+    let served = words_with_prefix(&exposition, "aep_relay_");
+    for (path, text) in manual_pages() {
+        let unknown = &words_with_prefix(&text, "aep_relay_") - &served;
         assert!(unknown.is_empty(), "{path}: {unknown:?}");
     }
 }
@@ -171,10 +173,12 @@ fn every_setting_that_a_page_names_exists() {
     // The names of server settings are derived from their flags, so only the generated page has them all.
     let generated = ["docs/reference/settings.md".to_owned()];
     let known = ["src", "perf", "tests", ".ci", "docs/examples"].into_iter().flat_map(files_under).chain(generated);
-    let sources: String = known.filter_map(|path| fs::read_to_string(root().join(path)).ok()).collect();
-    let variables = words(&sources, "AEP_");
-    for (path, text) in pages() {
-        let unknown = words(&text, "AEP_").into_iter().filter(|name| !name.ends_with('_') && !variables.contains(name));
+    let sources: String = known.filter_map(|path| fs::read_to_string(repository_root().join(path)).ok()).collect();
+    let variables = words_with_prefix(&sources, "AEP_");
+    for (path, text) in manual_pages() {
+        let unknown = words_with_prefix(&text, "AEP_")
+            .into_iter()
+            .filter(|name| !name.ends_with('_') && !variables.contains(name));
         assert_eq!(Vec::from_iter(unknown), [""; 0], "{path}");
     }
 }
@@ -182,7 +186,7 @@ fn every_setting_that_a_page_names_exists() {
 #[test]
 fn the_manual_stays_short_enough_to_read() {
     let count = |folder: &str| -> usize {
-        pages()
+        manual_pages()
             .iter()
             .filter(|(path, _)| path.starts_with(folder))
             .map(|(_, text)| text.split_whitespace().count())

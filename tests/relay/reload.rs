@@ -10,14 +10,14 @@ use std::thread;
 use crate::support::*;
 
 /// A relay with a configuration file.
-struct Reloading {
+struct ReloadableRelay {
     relay: Relay,
     file: PathBuf,
 }
 
-impl Reloading {
+impl ReloadableRelay {
     fn start(name: &str, settings: &str) -> Self {
-        let file = crate::support::scratch(&format!("reload-{name}.toml"));
+        let file = crate::support::scratch_path(&format!("reload-{name}.toml"));
         fs::write(&file, settings).unwrap();
         let relay = Relay::start(|options| {
             options.env("AEP_CONFIG", file.display());
@@ -33,20 +33,20 @@ impl Reloading {
     }
 }
 
-impl Drop for Reloading {
+impl Drop for ReloadableRelay {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.file);
     }
 }
 
-fn status(relay: &Relay, target: &str, fields: &[(&str, &str)]) -> u16 {
+fn request_status(relay: &Relay, target: &str, fields: &[(&str, &str)]) -> u16 {
     relay.request("GET", target, fields, b"").status
 }
 
 /// The answer to a hello, or to what follows it.
-fn answers(ws: &mut Ws, text: &str) -> String {
-    ws.text(text);
-    ws.json()["type"].as_str().unwrap().to_owned()
+fn response_type(ws: &mut Ws, text: &str) -> String {
+    ws.send_text(text);
+    ws.read_json()["type"].as_str().unwrap().to_owned()
 }
 
 /// The head of a request with a body, but for its end.
@@ -55,43 +55,44 @@ const UPLOAD: &str = "POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: applicat
 /// A setting, a value before and one behind the reload, and whether the latter is seen to hold.
 type Case = (&'static str, &'static str, &'static str, fn(&Relay) -> bool);
 
-const BOUNDS: &[Case] = &[
+const LIMIT_CASES: &[Case] = &[
     ("origins", r#""*""#, r#""https://good.example""#, |relay| {
         let answer = relay.request("GET", "/healthz", &[("Origin", "https://evil.test")], b"");
-        answer.field("access-control-allow-origin").is_none()
+        answer.header("access-control-allow-origin").is_none()
     }),
-    ("hosts", r#""relay.test""#, r#""relay.example""#, |relay| status(relay, "/healthz", &[]) == 421),
-    ("metrics", "true", "false", |relay| status(relay, "/metrics", &[]) == 404),
-    ("page", "true", "false", |relay| status(relay, "/", &[("Accept", "text/html")]) == 404),
+    ("hosts", r#""relay.test""#, r#""relay.example""#, |relay| request_status(relay, "/healthz", &[]) == 421),
+    ("metrics", "true", "false", |relay| request_status(relay, "/metrics", &[]) == 404),
+    ("page", "true", "false", |relay| request_status(relay, "/", &[("Accept", "text/html")]) == 404),
     ("max-body", r#""1MiB""#, "300", |relay| {
-        relay.post(event("s", 1).text("note", &"x".repeat(300)).build()).status == 413
+        relay.post(event("s", 1).string_field("note", &"x".repeat(300)).build()).status == 413
     }),
     ("validate", r#""compatible""#, r#""Strict""#, |relay| {
-        relay.post(event("s", 1).text("time", "yesterday").build()).status == 400
+        relay.post(event("s", 1).string_field("time", "yesterday").build()).status == 400
     }),
     ("max-batch", "2", "1", |relay| {
         relay.post_lines([event("s", 1).build(), event("s", 2).build()].join("\n")).status == 413
     }),
-    ("head-bytes", "2000", "500", |relay| status(relay, "/healthz", &[("X-Long", &"x".repeat(600))]) == 431),
+    ("head-bytes", "2000", "500", |relay| request_status(relay, "/healthz", &[("X-Long", &"x".repeat(600))]) == 431),
     ("hello-bytes", "2000", "100", |relay| {
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"a","instance":"a-1"},"capabilities":{}}"#;
-        answers(&mut Ws::connect(relay), hello) == "error"
+        response_type(&mut Ws::connect(relay), hello) == "error"
     }),
     ("max-subscriptions", "2", "1", |relay| {
-        answers(&mut Ws::consumer(relay, "{}"), r#"{"type":"subscribe","id":"second"}"#) == "error"
+        response_type(&mut Ws::connect_consumer(relay, "{}"), r#"{"type":"subscribe","id":"second"}"#) == "error"
     }),
     ("max-claims", "2", "1", |relay| {
-        let mut emitter = Ws::hello(relay, "emitter", "worker");
-        ["s1", "s2"].iter().for_each(|session| emitter.text(event(session, 1).build()));
-        emitter.sync();
+        let mut emitter = Ws::connect_as(relay, "emitter", "worker");
+        ["s1", "s2"].iter().for_each(|session| emitter.send_text(event(session, 1).build()));
+        emitter.sync_with_ping();
         relay.get("/connections").json()["connections"][0]["sessions"].as_array().unwrap().len() == 1
     }),
     ("max-scalars", "2", "1", |relay| {
-        status(relay, &query("/stream", &[("live", "0"), ("filter", r#"{"agent":["a","b"]}"#)]), &[]) == 400
+        request_status(relay, &path_with_query("/stream", &[("live", "0"), ("filter", r#"{"agent":["a","b"]}"#)]), &[])
+            == 400
     }),
     ("max-from", "2", "1", |relay| {
         let from = r#"[{"session":"a","seq":1},{"session":"b","seq":1}]"#;
-        status(relay, &query("/stream", &[("live", "0"), ("from", from)]), &[]) == 400
+        request_status(relay, &path_with_query("/stream", &[("live", "0"), ("from", from)]), &[]) == 400
     }),
     ("buffer", "2", "1", |relay| {
         relay.publish(&[event("s", 1).build(), event("s", 2).build()]);
@@ -99,7 +100,7 @@ const BOUNDS: &[Case] = &[
     }),
     ("max-sessions", "2", "1", |relay| {
         relay.publish(&[event("s1", 1).build(), event("s2", 1).build()]);
-        relay.count("sessions") == 1
+        relay.health_count("sessions") == 1
     }),
 ];
 
@@ -109,19 +110,19 @@ const TIMES: &[Case] = &[
     ("body-time", "600", "0.2", |relay| Http::exchange(relay, format!("{UPLOAD}\r\n{{")).1.status == 408),
     ("idle-time", "600", "0.2", |relay| Http::connect(relay).read_to_end().is_empty()),
     ("heartbeat", "25", "1", |relay| Sse::open(relay, "/stream").next() == Some(Message::Comment("ping".to_owned()))),
-    ("hello-time", "600", "0.2", |relay| Ws::connect(relay).json()["code"] == "hello-required"),
+    ("hello-time", "600", "0.2", |relay| Ws::connect(relay).read_json()["code"] == "hello-required"),
     ("drain-time", "6000", "0.2", |relay| {
         // Its body is in flight once it is asked for.
         let (mut upload, go_on) = Http::exchange(relay, format!("{UPLOAD}Expect: 100-continue\r\n\r\n"));
         relay.signal("TERM");
-        go_on.status == 100 && upload.response().status == 503
+        go_on.status == 100 && upload.read_response().status == 503
     }),
 ];
 
 #[test]
-fn each_bound_holds_from_the_reload_on() {
-    for (setting, before, after, holds) in BOUNDS {
-        let reloading = Reloading::start(setting, &format!("{setting} = {before}"));
+fn each_limit_takes_effect_on_reload() {
+    for (setting, before, after, holds) in LIMIT_CASES {
+        let reloading = ReloadableRelay::start(setting, &format!("{setting} = {before}"));
         assert!(!holds(&reloading.relay), "{setting} = {before}");
         reloading.reload(&format!("{setting} = {after}"));
         assert!(reloading.relay.stderr().contains(&format!(" reloaded: {setting}")), "{}", reloading.relay.stderr());
@@ -130,11 +131,11 @@ fn each_bound_holds_from_the_reload_on() {
 }
 
 #[test]
-fn each_time_holds_from_the_reload_on() {
+fn each_timeout_takes_effect_on_reload() {
     thread::scope(|scope| {
         for (setting, before, after, holds) in TIMES {
             scope.spawn(move || {
-                let reloading = Reloading::start(setting, &format!("{setting} = {before}"));
+                let reloading = ReloadableRelay::start(setting, &format!("{setting} = {before}"));
                 reloading.reload(&format!("{setting} = {after}"));
                 assert!(holds(&reloading.relay), "{setting} = {after}");
             });
@@ -143,8 +144,8 @@ fn each_time_holds_from_the_reload_on() {
 }
 
 #[test]
-fn more_is_logged_from_the_reload_on() {
-    let reloading = Reloading::start("log", "log = \"info\"");
+fn log_level_takes_effect_on_reload() {
+    let reloading = ReloadableRelay::start("log", "log = \"info\"");
     let relay = &reloading.relay;
     let over = " DEBUG aep_relay::engine::connections::trails: connection closed";
     reloading.reload("log = \"debug\"");
@@ -153,16 +154,16 @@ fn more_is_logged_from_the_reload_on() {
 }
 
 #[test]
-fn another_token_is_asked_for_and_who_came_with_the_former_one_goes_on() {
+fn reloaded_token_is_required_but_existing_connections_continue() {
     let tokens = ["first", "second"].map(|token| {
-        let file = crate::support::scratch(token);
+        let file = crate::support::scratch_path(token);
         fs::write(&file, token).unwrap();
         file
     });
-    let reloading = Reloading::start("token", &format!("token-file = {:?}", tokens[0]));
+    let reloading = ReloadableRelay::start("token", &format!("token-file = {:?}", tokens[0]));
     let relay = &reloading.relay;
     let bearer = |token: &str| format!("Bearer {token}");
-    let asks = |token: &str| status(relay, "/stream?live=0", &[("Authorization", &bearer(token))]);
+    let asks = |token: &str| request_status(relay, "/stream?live=0", &[("Authorization", &bearer(token))]);
     let mut stream = Sse::open_with(relay, "/stream", &[("Authorization", &bearer("first"))]);
     assert_eq!([asks("first"), asks("second")], [200, 401]);
     reloading.reload(&format!("token-file = {:?}", tokens[1]));
@@ -180,14 +181,14 @@ fn another_token_is_asked_for_and_who_came_with_the_former_one_goes_on() {
 
 #[test]
 fn renewed_admin_token_applies_without_a_signal_but_cannot_be_removed() {
-    let token = crate::support::scratch("admin-token");
+    let token = crate::support::scratch_path("admin-token");
     fs::write(&token, "first").unwrap();
-    let reloading = Reloading::start("admin", &format!("admin = 0\nadmin-token-file = {token:?}"));
+    let reloading = ReloadableRelay::start("admin", &format!("admin = 0\nadmin-token-file = {token:?}"));
     let admin = reloading.relay.admin_address();
     let asks = |token: &str| {
-        let mut http = Http::to(admin);
+        let mut http = Http::connect_to(admin);
         http.send(format!("GET /state HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n"));
-        http.response().status
+        http.read_response().status
     };
     assert_eq!([asks("first"), asks("second")], [200, 401]);
     fs::write(&token, "second").unwrap();
@@ -201,23 +202,23 @@ fn renewed_admin_token_applies_without_a_signal_but_cannot_be_removed() {
 
 #[test]
 fn a_reload_cannot_turn_authentication_off() {
-    let token = crate::support::scratch("kept-token");
+    let token = crate::support::scratch_path("kept-token");
     fs::write(&token, "sesame").unwrap();
     let settings = format!("token-file = {token:?}");
-    let reloading = Reloading::start("open", &settings);
+    let reloading = ReloadableRelay::start("open", &settings);
     fs::write(&token, "\n").unwrap();
     for (settings, reason) in [("", "would turn authentication off"), (&settings, "the file is empty")] {
         reloading.reload(settings);
         wait_until(reason, || reloading.relay.stderr().contains(reason));
         assert_eq!(reloading.relay.post(event("s", 1).build()).status, 401);
-        assert_eq!(status(&reloading.relay, "/stream?live=0", &[("Authorization", "Bearer sesame")]), 200);
+        assert_eq!(request_status(&reloading.relay, "/stream?live=0", &[("Authorization", "Bearer sesame")]), 200);
     }
     fs::remove_file(token).unwrap();
 }
 
 #[test]
 fn a_wrong_file_or_one_that_needs_a_restart_changes_nothing() {
-    let reloading = Reloading::start("wrong", "max-batch = 2");
+    let reloading = ReloadableRelay::start("wrong", "max-batch = 2");
     let relay = &reloading.relay;
     let two = || relay.post_lines([event("s", 1).build(), event("s", 2).build()].join("\n")).status;
     for (settings, said) in [
@@ -245,10 +246,10 @@ fn a_wrong_file_or_one_that_needs_a_restart_changes_nothing() {
 }
 
 #[test]
-fn the_session_transport_goes_by_them_too() {
-    let data = crate::support::scratch("reload-data");
+fn reloaded_settings_apply_to_the_session_transport() {
+    let data = crate::support::scratch_path("reload-data");
     let settings = |max_body: u32| format!("sessions = true\ndata-dir = {data:?}\nmax-body = {max_body}");
-    let reloading = Reloading::start("sessions", &settings(1000));
+    let reloading = ReloadableRelay::start("sessions", &settings(1000));
     let fields = [("Content-Type", "application/json")];
     let post = || reloading.relay.request("POST", "/aep/events", &fields, &[b' '; 500]).status;
     assert_eq!(post(), 400);
@@ -259,13 +260,13 @@ fn the_session_transport_goes_by_them_too() {
 }
 
 #[test]
-fn sessions_over_a_lower_cap_go_at_once() {
-    let reloading = Reloading::start("cap", "");
+fn lowering_the_session_limit_evicts_immediately() {
+    let reloading = ReloadableRelay::start("cap", "");
     let events: Vec<String> = (0..200).map(|index| event(&format!("s{index}"), 1).build()).collect();
     reloading.relay.publish(&events);
-    assert_eq!(reloading.relay.count("sessions"), 200);
+    assert_eq!(reloading.relay.health_count("sessions"), 200);
     reloading.reload("max-sessions = 3");
-    wait_until("the others are evicted", || reloading.relay.count("sessions") == 3);
+    wait_until("the others are evicted", || reloading.relay.health_count("sessions") == 3);
     assert_eq!(reloading.relay.metric("limit", "what=\"max-sessions\""), 3);
     let left = Sse::replay(&reloading.relay, &[("from", "all")]);
     let left: BTreeSet<String> = left.iter().map(|message| message.data().to_owned()).collect();
@@ -274,8 +275,8 @@ fn sessions_over_a_lower_cap_go_at_once() {
 
 #[test]
 #[ignore = "slow"]
-fn a_hundred_reloads_under_a_thousand_streams_lose_double_and_cut_nothing() {
-    let reloading = Reloading::start("many", "");
+fn hundred_reloads_with_a_thousand_streams_cause_no_loss_duplicate_or_disconnect() {
+    let reloading = ReloadableRelay::start("many", "");
     let relay = &reloading.relay;
     let mut streams: Vec<Sse> = (0..1000).map(|_| Sse::open(relay, "/stream")).collect();
     let is_over = AtomicBool::new(false);
@@ -299,7 +300,7 @@ fn a_hundred_reloads_under_a_thousand_streams_lose_double_and_cut_nothing() {
     for stream in &mut streams {
         stream.expect(&sent);
     }
-    assert_eq!(relay.count("subscribers"), 1000);
+    assert_eq!(relay.health_count("subscribers"), 1000);
 }
 
 #[test]
@@ -308,7 +309,7 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
     let checked = String::from_utf8(checked.stdout).unwrap();
     let reloadable: BTreeSet<&str> =
         checked.lines().filter(|line| line.ends_with(" reload")).filter_map(|line| line.split(' ').next()).collect();
-    let tested = BOUNDS.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
+    let tested = LIMIT_CASES.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
     // `write_delay.rs` tests the write delay, and `tests/auth/fairness.rs` the limits per principal.
     let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate", "principal-connections"]);
     // `affinity.rs` tests the session affinity.
@@ -322,7 +323,7 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
 
 #[test]
 fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
-    let runtime = system_scratch("run");
+    let runtime = system_scratch_path("run");
     fs::create_dir_all(runtime.join("aep-relay")).unwrap();
     let unit = include_str!("../../src/kit/aep-relay.service").replace("%t", runtime.to_str().unwrap());
     let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
@@ -360,5 +361,5 @@ fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
 
 #[test]
 fn a_relay_reloads_although_the_tests_run_under_nohup() {
-    crate::support::subprocess::run(&["nohup"], || Relay::plain().reload());
+    crate::support::subprocess::run(&["nohup"], || Relay::start_default().reload());
 }

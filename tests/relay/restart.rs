@@ -13,15 +13,15 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use crate::cursor::client::{CursorStream, replayed};
+use crate::cursor::client::{CursorStream, replay_result};
 use crate::support::*;
 
 /// A file of its own, which goes with the test.
-struct Snapshot(PathBuf);
+struct SnapshotFile(PathBuf);
 
-impl Snapshot {
+impl SnapshotFile {
     fn new(name: &str) -> Self {
-        let directory = crate::support::system_scratch(&format!("snapshot-{name}"));
+        let directory = crate::support::system_scratch_path(&format!("snapshot-{name}"));
         fs::create_dir_all(&directory).unwrap();
         Self(directory)
     }
@@ -31,7 +31,7 @@ impl Snapshot {
     }
 
     #[track_caller]
-    fn relay(&self, configure: impl FnOnce(&mut Options)) -> Relay {
+    fn start_relay(&self, configure: impl FnOnce(&mut Options)) -> Relay {
         Relay::start(|options| {
             options.env("AEP_SNAPSHOT", self.path().display());
             configure(options);
@@ -39,14 +39,14 @@ impl Snapshot {
     }
 }
 
-impl Drop for Snapshot {
+impl Drop for SnapshotFile {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 /// What a replay of everything and some resumes are told.
-fn told(relay: &Relay) -> Vec<Vec<Message>> {
+fn collect_replays(relay: &Relay) -> Vec<Vec<Message>> {
     let mut all = vec![Sse::replay(relay, &[("from", "all")])];
     for position in ["a:0:1", "a:0:4", "a:0:8", "gone:0:1", "new:0:1"] {
         let (mut stream, _) = Sse::accept({
@@ -54,7 +54,7 @@ fn told(relay: &Relay) -> Vec<Vec<Message>> {
             http.send(request("GET", "/stream?live=0", &[("Last-Event-ID", position)], b""));
             http
         });
-        all.push(stream.rest());
+        all.push(stream.remaining_messages());
     }
     // Sessions come in the order of the cores that own them, which no two processes share.
     let session = |message: &Message| match message {
@@ -66,38 +66,38 @@ fn told(relay: &Relay) -> Vec<Vec<Message>> {
 }
 
 #[test]
-fn the_next_process_tells_what_the_last_one_did() {
-    let snapshot = Snapshot::new("tells");
+fn replays_are_identical_after_a_restart_with_a_snapshot() {
+    let snapshot = SnapshotFile::new("tells");
     let small = |options: &mut Options| {
         options.env("AEP_BUFFER", 4).env("AEP_MAX_SESSIONS", 2).env("AEP_CORES", 2);
     };
-    let mut relay = snapshot.relay(small);
+    let mut relay = snapshot.start_relay(small);
     relay.publish(&[event("gone", 1).build()]);
     for seq in 1..=8 {
         relay.publish(&[event("a", seq).id(&format!("a{seq}")).build()]);
     }
-    relay.publish(&[event("b", 1).build(), unplaced("attention.routed", "b").build()]);
-    let before = told(&relay);
-    assert!(relay.term().success());
-    let mut next = snapshot.relay(|options| {
+    relay.publish(&[event("b", 1).build(), event_without_seq("attention.routed", "b").build()]);
+    let before = collect_replays(&relay);
+    assert!(relay.terminate().success());
+    let mut next = snapshot.start_relay(|options| {
         small(options);
         // Names have other owners then.
         options.env("AEP_CORES", 3);
     });
-    assert_eq!(told(&next), before);
+    assert_eq!(collect_replays(&next), before);
     assert!(!snapshot.path().exists(), "nobody takes it twice");
     next.publish(&[event("a", 8).id("a8").build()]);
     assert_eq!(next.metric("duplicates", ""), 1, "it knows what it has");
-    assert!(next.term().success());
+    assert!(next.terminate().success());
     assert!(snapshot.path().exists());
 }
 
 #[test]
 fn an_unreadable_snapshot_is_reported_and_left_in_place() {
-    let snapshot = Snapshot::new("broken");
-    let mut relay = snapshot.relay(|_| {});
+    let snapshot = SnapshotFile::new("broken");
+    let mut relay = snapshot.start_relay(|_| {});
     relay.publish(&[event("a", 1).build()]);
-    relay.term();
+    relay.terminate();
     let whole = fs::read(snapshot.path()).unwrap();
     let mut changed = whole.clone();
     changed[40] ^= 1;
@@ -111,22 +111,22 @@ fn an_unreadable_snapshot_is_reported_and_left_in_place() {
         b"{\"aep-relay-snapshot\":1}\n",
     ] {
         fs::write(snapshot.path(), broken).unwrap();
-        let mut relay = snapshot.relay(|_| {});
-        assert_eq!(relay.count("sessions"), 0);
+        let mut relay = snapshot.start_relay(|_| {});
+        assert_eq!(relay.health_count("sessions"), 0);
         wait_until("it says so", || relay.stderr().contains("cannot load AEP_SNAPSHOT"));
         relay.kill();
         assert_eq!(fs::read(snapshot.path()).unwrap(), broken);
     }
     fs::write(snapshot.path(), whole).unwrap();
-    assert_eq!(snapshot.relay(|_| {}).count("sessions"), 1);
+    assert_eq!(snapshot.start_relay(|_| {}).health_count("sessions"), 1);
 }
 
 #[test]
 fn shutdown_keeps_every_unreadable_snapshot_beside_the_new_one() {
     for history in ["off", "on"] {
-        let snapshot = Snapshot::new(&format!("kept-{history}"));
+        let snapshot = SnapshotFile::new(&format!("kept-{history}"));
         let start = || {
-            snapshot.relay(|options| {
+            snapshot.start_relay(|options| {
                 options.env("AEP_HISTORY", history).env("AEP_DATA_DIR", snapshot.0.display());
             })
         };
@@ -135,11 +135,11 @@ fn shutdown_keeps_every_unreadable_snapshot_beside_the_new_one() {
             fs::write(snapshot.path(), content).unwrap();
             let mut relay = start();
             relay.publish(&[event("a", 1).build()]);
-            assert!(relay.term().success());
+            assert!(relay.terminate().success());
         }
         let mut relay = start();
         assert_eq!(relay.get("/history").json()["sessions"][0]["session"], "a");
-        assert!(relay.term().success());
+        assert!(relay.terminate().success());
         let read = |suffix| fs::read_to_string(format!("{}.{suffix}", snapshot.path().display())).ok();
         kept.iter().for_each(|(suffix, content)| assert_eq!(read(*suffix).as_deref(), Some(*content)));
         assert_eq!(read("unreadable.4"), None, "a snapshot that was loaded is not set aside");
@@ -148,7 +148,7 @@ fn shutdown_keeps_every_unreadable_snapshot_beside_the_new_one() {
 
 #[test]
 fn a_pipe_as_snapshot_is_refused_without_blocking() {
-    let snapshot = Snapshot::new("pipe");
+    let snapshot = SnapshotFile::new("pipe");
     assert!(Command::new("mkfifo").arg(snapshot.path()).status().unwrap().success());
     let output = Options::default().env("AEP_SNAPSHOT", snapshot.path().display()).command().output().unwrap();
     assert_eq!(output.status.code(), Some(1));
@@ -157,31 +157,31 @@ fn a_pipe_as_snapshot_is_refused_without_blocking() {
 
 #[test]
 fn a_snapshot_is_private_and_a_failed_write_gives_exit_status_1() {
-    let snapshot = Snapshot::new("private");
+    let snapshot = SnapshotFile::new("private");
     fs::write(snapshot.0.join("relay.snapshot.new"), "from an interrupted write").unwrap();
-    let mut relay = snapshot.relay(|options| {
-        options.before("umask 022");
+    let mut relay = snapshot.start_relay(|options| {
+        options.shell_prelude("umask 022");
     });
-    assert!(relay.term().success());
+    assert!(relay.terminate().success());
     assert_eq!(fs::metadata(snapshot.path()).unwrap().permissions().mode() & 0o777, 0o600);
-    let mut relay = snapshot.relay(|_| {});
+    let mut relay = snapshot.start_relay(|_| {});
     fs::remove_dir_all(&snapshot.0).unwrap();
-    assert_eq!(relay.term().code(), Some(1));
+    assert_eq!(relay.terminate().code(), Some(1));
 }
 
 #[test]
 fn a_snapshot_can_be_in_a_data_directory_that_startup_creates() {
-    let snapshot = Snapshot::new("created");
+    let snapshot = SnapshotFile::new("created");
     fs::remove_dir(&snapshot.0).unwrap();
-    let mut relay = snapshot.relay(|options| {
+    let mut relay = snapshot.start_relay(|options| {
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", snapshot.0.display());
     });
-    assert!(relay.term().success() && snapshot.path().exists());
+    assert!(relay.terminate().success() && snapshot.path().exists());
 }
 
 #[test]
-fn signals_that_come_before_the_start_is_over_are_heard_behind_it() {
-    let snapshot = Snapshot::new("early");
+fn signals_during_startup_are_handled_after_it() {
+    let snapshot = SnapshotFile::new("early");
     // The start waits for this database.
     let database = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut options = Options::default();
@@ -198,7 +198,7 @@ fn signals_that_come_before_the_start_is_over_are_heard_behind_it() {
 
 // ── older snapshots that are put back ──
 
-fn numbered(seqs: std::ops::Range<u64>) -> Vec<String> {
+fn numbered_events(seqs: std::ops::Range<u64>) -> Vec<String> {
     let build = |session: &str, seq: u64| event(session, seq).id(&format!("{session}{seq}")).build();
     seqs.flat_map(|seq| ["a", "b", "c", "d"].map(|session| build(session, seq))).collect()
 }
@@ -206,37 +206,40 @@ fn numbered(seqs: std::ops::Range<u64>) -> Vec<String> {
 /// Publishes events, and returns the cursors after them from a stream and from `/history`.
 fn cursors_after(relay: &Relay, events: &[String]) -> [String; 2] {
     relay.publish(events);
-    [CursorStream::now(relay, "{}").cursor, relay.get("/history").json()["cursor"].as_str().unwrap().to_owned()]
+    [CursorStream::open_at_now(relay, "{}").cursor, relay.get("/history").json()["cursor"].as_str().unwrap().to_owned()]
 }
 
 /// Saves a snapshot and copies it and `FILE.started` to `*.copy`. A second process accepts more events, and then
 /// `put_back` ends it and restores the first snapshot. Checks that the cursors of both processes get a gap.
 fn expect_gaps_after(name: &str, put_back: impl FnOnce(&mut Relay, &dyn Fn(&str) -> PathBuf)) {
-    let snapshot = Snapshot::new(name);
+    let snapshot = SnapshotFile::new(name);
     let file = |suffix: &str| snapshot.0.join(format!("relay.snapshot{suffix}"));
-    let mut first = snapshot.relay(|_| {});
-    let early = cursors_after(&first, &numbered(0..2));
-    assert!(first.term().success());
+    let mut first = snapshot.start_relay(|_| {});
+    let early = cursors_after(&first, &numbered_events(0..2));
+    assert!(first.terminate().success());
     fs::copy(file(""), file(".copy")).unwrap();
     fs::write(file(".started.copy"), fs::read(file(".started")).unwrap_or_default()).unwrap();
-    let mut second = snapshot.relay(|_| {});
-    let late = cursors_after(&second, &numbered(2..4));
+    let mut second = snapshot.start_relay(|_| {});
+    let late = cursors_after(&second, &numbered_events(2..4));
     put_back(&mut second, &file);
 
-    let mut third = snapshot.relay(|_| {});
-    let current = cursors_after(&third, &numbered(4..12));
-    let held = [numbered(0..2), numbered(4..12)].concat();
+    let mut third = snapshot.start_relay(|_| {});
+    let current = cursors_after(&third, &numbered_events(4..12));
+    let held = [numbered_events(0..2), numbered_events(4..12)].concat();
     let check = |relay: &Relay| {
         for cursor in early.iter().chain(&late) {
-            assert_eq!(CursorStream::resume(relay, "{}", cursor).replay(), replayed(&["unknown-cursor"], &held));
+            assert_eq!(
+                CursorStream::resume(relay, "{}", cursor).read_replay(),
+                replay_result(&["unknown-cursor"], &held)
+            );
         }
         for cursor in &current {
-            assert_eq!(CursorStream::resume(relay, "{}", cursor).replay(), replayed(&[], &[]));
+            assert_eq!(CursorStream::resume(relay, "{}", cursor).read_replay(), replay_result(&[], &[]));
         }
     };
     check(&third);
-    assert!(third.term().success());
-    check(&snapshot.relay(|_| {}));
+    assert!(third.terminate().success());
+    check(&snapshot.start_relay(|_| {}));
 }
 
 #[test]
@@ -250,7 +253,7 @@ fn cursors_get_a_gap_when_the_loaded_snapshot_is_renamed_back_after_a_crash() {
 #[test]
 fn cursors_get_a_gap_when_a_copy_replaces_a_newer_snapshot() {
     expect_gaps_after("copied", |relay, file| {
-        assert!(relay.term().success());
+        assert!(relay.terminate().success());
         fs::copy(file(".copy"), file("")).unwrap();
     });
 }
@@ -258,7 +261,7 @@ fn cursors_get_a_gap_when_a_copy_replaces_a_newer_snapshot() {
 #[test]
 fn cursors_get_a_gap_when_the_whole_directory_is_restored_and_the_started_file_is_emptied() {
     expect_gaps_after("directory", |relay, file| {
-        assert!(relay.term().success());
+        assert!(relay.terminate().success());
         fs::copy(file(".copy"), file("")).unwrap();
         fs::copy(file(".started.copy"), file(".started")).unwrap();
         assert!(Command::new("truncate").args(["-s", "0"]).arg(file(".started")).status().unwrap().success());
@@ -268,26 +271,29 @@ fn cursors_get_a_gap_when_the_whole_directory_is_restored_and_the_started_file_i
 /// A version that does not write `FILE.started` leaves the file missing (an upgrade) or unchanged (a rollback).
 #[test]
 fn cursors_survive_a_process_that_does_not_record_its_start() {
-    let snapshot = Snapshot::new("unrecorded");
+    let snapshot = SnapshotFile::new("unrecorded");
     let started = snapshot.0.join("relay.snapshot.started");
-    let mut relay = snapshot.relay(|_| {});
-    let [cursor, _] = cursors_after(&relay, &numbered(0..2));
-    assert!(relay.term().success());
+    let mut relay = snapshot.start_relay(|_| {});
+    let [cursor, _] = cursors_after(&relay, &numbered_events(0..2));
+    assert!(relay.terminate().success());
     fs::remove_file(&started).unwrap();
-    assert!(snapshot.relay(|_| {}).term().success());
+    assert!(snapshot.start_relay(|_| {}).terminate().success());
     let before_rollback = fs::read(&started).unwrap();
-    relay = snapshot.relay(|_| {});
-    relay.publish(&numbered(2..4));
-    assert!(relay.term().success());
+    relay = snapshot.start_relay(|_| {});
+    relay.publish(&numbered_events(2..4));
+    assert!(relay.terminate().success());
     fs::write(&started, before_rollback).unwrap();
-    assert_eq!(CursorStream::resume(&snapshot.relay(|_| {}), "{}", &cursor).replay(), replayed(&[], &numbered(2..4)));
+    assert_eq!(
+        CursorStream::resume(&snapshot.start_relay(|_| {}), "{}", &cursor).read_replay(),
+        replay_result(&[], &numbered_events(2..4))
+    );
 }
 
 // ── a port that outlives the process ──
 
 /// Asks as often as it takes, with HTTP/1.0, whose answers end with their connection: 503 and a connection that ends
 /// without an answer are of a process that ends.
-fn ask(address: SocketAddr, request: &str) -> BufReader<TcpStream> {
+fn request_with_retries(address: SocketAddr, request: &str) -> BufReader<TcpStream> {
     loop {
         let mut stream = TcpStream::connect(address).expect("nobody is ever refused");
         let _ended = stream.write_all(request.as_bytes());
@@ -302,9 +308,9 @@ fn ask(address: SocketAddr, request: &str) -> BufReader<TcpStream> {
 }
 
 #[test]
-fn twenty_restarts_under_load_refuse_lose_and_double_nothing() {
+fn twenty_restarts_under_load_cause_no_refusal_loss_or_duplicate() {
     const RESTARTS: usize = 20;
-    let snapshot = Snapshot::new("port");
+    let snapshot = SnapshotFile::new("port");
     let port = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = port.local_addr().unwrap();
     let is_over = AtomicBool::new(false);
@@ -319,14 +325,16 @@ fn twenty_restarts_under_load_refuse_lose_and_double_nothing() {
                     "POST /events HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}",
                     body.len()
                 );
-                let _answer = ask(address, &format!("{head}\r\n\r\n{body}")).read_to_end(&mut Vec::new());
+                let _answer =
+                    request_with_retries(address, &format!("{head}\r\n\r\n{body}")).read_to_end(&mut Vec::new());
             }
             seq
         });
         scope.spawn(|| {
             let mut last = "s:0:0".to_owned();
             while !is_over.load(Ordering::Relaxed) {
-                let stream = ask(address, &format!("GET /stream HTTP/1.0\r\nLast-Event-ID: {last}\r\n\r\n"));
+                let stream =
+                    request_with_retries(address, &format!("GET /stream HTTP/1.0\r\nLast-Event-ID: {last}\r\n\r\n"));
                 for line in stream.lines().map_while(Result::ok) {
                     if let Some(id) = line.strip_prefix("id: ") {
                         id.clone_into(&mut last);
@@ -339,8 +347,8 @@ fn twenty_restarts_under_load_refuse_lose_and_double_nothing() {
         });
         let mut next = 1;
         for _ in 0..RESTARTS {
-            let mut relay = snapshot.relay(|options| {
-                options.given(&port);
+            let mut relay = snapshot.start_relay(|options| {
+                options.inherit_listener(&port);
             });
             // Each process delivers something.
             for _ in 0..5 {
@@ -348,10 +356,10 @@ fn twenty_restarts_under_load_refuse_lose_and_double_nothing() {
                 assert_eq!(id, format!("s:0:{next}"), "in order, each once");
                 next += 1;
             }
-            assert!(relay.term().success(), "{}", relay.stderr());
+            assert!(relay.terminate().success(), "{}", relay.stderr());
         }
-        let _last = snapshot.relay(|options| {
-            options.given(&port);
+        let _last = snapshot.start_relay(|options| {
+            options.inherit_listener(&port);
         });
         is_over.store(true, Ordering::Relaxed);
         let published = publisher.join().unwrap();
@@ -363,7 +371,7 @@ fn twenty_restarts_under_load_refuse_lose_and_double_nothing() {
 }
 
 #[test]
-fn clients_are_sent_away_one_after_the_other() {
+fn drain_spread_disconnects_clients_gradually() {
     let mut relay = Relay::start(|options| {
         options.env("AEP_DRAIN_SPREAD", 1);
     });
@@ -374,7 +382,7 @@ fn clients_are_sent_away_one_after_the_other() {
     wait_until("the port is closed", || TcpStream::connect(relay.address()).is_err());
     // Who is connected is served on.
     http.send(request("POST", "/events", &[("Content-Type", "application/json")], event("s", 1).build().as_bytes()));
-    assert_eq!(http.response().status, 202);
+    assert_eq!(http.read_response().status, 202);
     let served = streams.iter_mut().filter_map(Sse::next).filter(|message| matches!(message, Message::Event { .. }));
     assert!(served.count() > 0, "somebody was there still");
     drop(streams);
@@ -382,8 +390,8 @@ fn clients_are_sent_away_one_after_the_other() {
 }
 
 #[test]
-fn a_service_manager_is_told_of_start_reload_and_end() {
-    let path = crate::support::system_scratch("manager");
+fn service_manager_is_notified_of_start_reload_and_stop() {
+    let path = crate::support::system_scratch_path("manager");
     let manager = UnixDatagram::bind(&path).unwrap();
     manager.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let mut relay = Relay::start(|options| {
@@ -393,7 +401,7 @@ fn a_service_manager_is_told_of_start_reload_and_end() {
     let expect = |what: &str| {
         let mut told = [0; 512];
         let mut messages = (0..60).map(|_| {
-            let bytes = uninterrupted(|| manager.recv(&mut told)).unwrap();
+            let bytes = retry_on_interrupt(|| manager.recv(&mut told)).unwrap();
             String::from_utf8_lossy(&told[..bytes]).into_owned()
         });
         assert!(messages.any(|message| message.contains(what)), "{what}");
@@ -404,7 +412,7 @@ fn a_service_manager_is_told_of_start_reload_and_end() {
     expect("READY=1");
     expect("WATCHDOG=1");
     expect("STATUS=0 connections, 0 sessions");
-    assert!(relay.term().success());
+    assert!(relay.terminate().success());
     expect("STOPPING=1");
     fs::remove_file(path).unwrap();
 }
@@ -417,7 +425,7 @@ fn every_socket_from_the_service_manager_is_served() {
             write!(stream, "GET {target} HTTP/1.0\r\n\r\n").and_then(|()| BufReader::new(stream).read_line(&mut line));
         line
     }
-    let directory = Snapshot::new("sockets");
+    let directory = SnapshotFile::new("sockets");
     for (name, target) in [("main", "/healthz"), ("admin", "/livez")] {
         let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let tcp = ports.each_ref().map(|port| TcpStream::connect(port.local_addr().unwrap()).unwrap());
@@ -425,7 +433,7 @@ fn every_socket_from_the_service_manager_is_served() {
         let mut options = Options::default();
         options.env("AEP_ADMIN", 0).env("LISTEN_FDS", 3).env("LISTEN_FDNAMES", [name; 3].join(":"));
         // The standard streams carry the sockets to the shell, which renumbers them as systemd would.
-        options.before("exec 3<&0 4<&1 5<&2 </dev/null >/dev/null 2>&1; export LISTEN_PID=$$");
+        options.shell_prelude("exec 3<&0 4<&1 5<&2 </dev/null >/dev/null 2>&1; export LISTEN_PID=$$");
         let [first, second] = ports.map(OwnedFd::from);
         let mut relay = options.command().stdin(first).stdout(second).stderr(OwnedFd::from(socket)).spawn().unwrap();
         let mut answers = Vec::new();
@@ -445,8 +453,8 @@ fn every_socket_from_the_service_manager_is_served() {
 
 #[test]
 fn two_signals_in_quick_succession_count_as_one_and_the_snapshot_is_written() {
-    let snapshot = Snapshot::new("twice");
-    let mut relay = snapshot.relay(|options| {
+    let snapshot = SnapshotFile::new("twice");
+    let mut relay = snapshot.start_relay(|options| {
         options.env("AEP_DRAIN_TIME", 600).env("AEP_BODY_TIME", 600);
     });
     let events = [event("s", 1).build()];
@@ -462,5 +470,5 @@ fn two_signals_in_quick_succession_count_as_one_and_the_snapshot_is_written() {
     wait_until("the relay stops listening", || TcpStream::connect(relay.address()).is_err());
     drop(upload);
     assert_eq!(relay.exit_status().code(), Some(0), "{}", relay.stderr());
-    Sse::open(&snapshot.relay(|_| {}), "/stream?live=0").expect(&events);
+    Sse::open(&snapshot.start_relay(|_| {}), "/stream?live=0").expect(&events);
 }

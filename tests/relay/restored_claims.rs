@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::routing::{expect_refused, expect_routed, roster};
+use crate::support::routing::{expect_refused, expect_routed, fetch_roster};
 use crate::support::*;
 
 fn start(cores: usize) -> Relay {
@@ -11,20 +11,20 @@ fn start(cores: usize) -> Relay {
     })
 }
 
-fn agent(relay: &Relay, name: &str) -> Ws {
-    Ws::hello(relay, "emitter", name)
+fn connect_agent(relay: &Relay, name: &str) -> Ws {
+    Ws::connect_as(relay, "emitter", name)
 }
 
 fn publish(agent: &mut Ws, event: &EventBuilder) {
-    agent.text(event.build());
-    agent.sync();
+    agent.send_text(event.build());
+    agent.sync_with_ping();
 }
 
 /// Returns the roster as sorted pairs of agent and session.
-fn claims(client: &mut Ws) -> Vec<(String, String)> {
+fn fetch_claims(client: &mut Ws) -> Vec<(String, String)> {
     let text = |entry: &Value, name: &str| entry[name].as_str().unwrap().to_owned();
     let mut claims: Vec<_> =
-        roster(client).iter().map(|entry| (text(entry, "agent"), text(entry, "session"))).collect();
+        fetch_roster(client).iter().map(|entry| (text(entry, "agent"), text(entry, "session"))).collect();
     claims.sort();
     claims
 }
@@ -32,15 +32,15 @@ fn claims(client: &mut Ws) -> Vec<(String, String)> {
 #[track_caller]
 fn await_roster(client: &mut Ws, expected: &[(&str, &str)]) {
     let expected: Vec<_> = expected.iter().map(|(agent, session)| (agent.to_string(), session.to_string())).collect();
-    wait_until("the roster is as expected", || claims(client) == expected);
+    wait_until("the roster is as expected", || fetch_claims(client) == expected);
 }
 
 #[test]
 fn reconnected_agent_receives_commands_for_its_unfinished_sessions() {
     for cores in [1, 4] {
         let relay = start(cores);
-        let mut sender = Ws::hello(&relay, "consumer", "page");
-        let mut coder = agent(&relay, "coder");
+        let mut sender = Ws::connect_as(&relay, "consumer", "page");
+        let mut coder = connect_agent(&relay, "coder");
         for session in ["a", "b", "c", "ended"] {
             publish(&mut coder, &event(session, 1).kind("attention.requested"));
         }
@@ -48,7 +48,7 @@ fn reconnected_agent_receives_commands_for_its_unfinished_sessions() {
         for _ in 0..2 {
             drop(coder);
             await_roster(&mut sender, &[]);
-            coder = agent(&relay, "coder");
+            coder = connect_agent(&relay, "coder");
             await_roster(&mut sender, &[("coder", "a"), ("coder", "b"), ("coder", "c")]);
             ["a", "b", "c"].iter().for_each(|session| expect_routed(&mut sender, session, &mut coder));
             expect_refused(&mut sender, "ended", "no-route");
@@ -59,9 +59,9 @@ fn reconnected_agent_receives_commands_for_its_unfinished_sessions() {
 #[test]
 fn claims_pass_to_the_new_connection_when_the_old_one_ends_later() {
     let relay = start(4);
-    let (mut sender, mut old) = (Ws::hello(&relay, "consumer", "page"), agent(&relay, "coder"));
+    let (mut sender, mut old) = (Ws::connect_as(&relay, "consumer", "page"), connect_agent(&relay, "coder"));
     publish(&mut old, &event("s", 1));
-    let mut new = agent(&relay, "coder");
+    let mut new = connect_agent(&relay, "coder");
     publish(&mut new, &event("other", 1));
     expect_routed(&mut sender, "s", &mut old);
     drop(old);
@@ -75,13 +75,13 @@ fn claims_pass_to_the_new_connection_when_the_old_one_ends_later() {
 #[test]
 fn a_dead_connection_gives_way_to_its_successor_and_a_live_one_does_not() {
     let relay = start(4);
-    silence::expect_dead_claimants_to_give_way(&relay, &relay);
+    dead_connections::expect_dead_claimants_replaced(&relay, &relay);
 }
 
 #[test]
 fn another_instance_agent_or_a_consumer_gets_no_claims() {
     let relay = start(2);
-    let (mut sender, mut coder) = (Ws::hello(&relay, "consumer", "page"), agent(&relay, "coder"));
+    let (mut sender, mut coder) = (Ws::connect_as(&relay, "consumer", "page"), connect_agent(&relay, "coder"));
     publish(&mut coder, &event("s", 1));
     drop(coder);
     await_roster(&mut sender, &[]);
@@ -93,21 +93,21 @@ fn another_instance_agent_or_a_consumer_gets_no_claims() {
     ]
     .map(|(role, identity)| {
         let mut other = Ws::connect(&relay);
-        other.text(format!(r#"{{"type":"hello","versions":["0.1"],"role":"{role}","identity":{identity}}}"#));
-        assert_eq!(other.json()["type"], "hello");
+        other.send_text(format!(r#"{{"type":"hello","versions":["0.1"],"role":"{role}","identity":{identity}}}"#));
+        assert_eq!(other.read_json()["type"], "hello");
         other
     });
-    assert_eq!(claims(&mut sender), []);
+    assert_eq!(fetch_claims(&mut sender), []);
     expect_refused(&mut sender, "s", "no-route");
 }
 
 #[test]
 fn restored_claim_yields_to_another_claimant_until_its_agent_publishes() {
     let relay = start(2);
-    let mut sender = Ws::hello(&relay, "consumer", "page");
-    publish(&mut agent(&relay, "coder"), &event("s", 1));
+    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    publish(&mut connect_agent(&relay, "coder"), &event("s", 1));
     await_roster(&mut sender, &[]);
-    let (mut coder, mut successor) = (agent(&relay, "coder"), agent(&relay, "successor"));
+    let (mut coder, mut successor) = (connect_agent(&relay, "coder"), connect_agent(&relay, "successor"));
     publish(&mut successor, &event("s", 2));
     await_roster(&mut sender, &[("coder", "s"), ("successor", "s")]);
     expect_routed(&mut sender, "s", &mut successor);
@@ -117,18 +117,18 @@ fn restored_claim_yields_to_another_claimant_until_its_agent_publishes() {
 
 #[test]
 fn claims_survive_a_restart_with_a_snapshot_and_another_core_count() {
-    let snapshot = crate::support::scratch("claims").display().to_string();
+    let snapshot = crate::support::scratch_path("claims").display().to_string();
     let start = |cores: usize| {
         Relay::start(|options| {
             options.token("sesame").env("AEP_CORES", cores).env("AEP_SNAPSHOT", &snapshot);
         })
     };
     let mut relay = start(2);
-    let mut coder = agent(&relay, "coder");
+    let mut coder = connect_agent(&relay, "coder");
     publish(&mut coder, &event("s", 1).kind("attention.requested"));
-    assert_eq!(relay.term().code(), Some(0));
+    assert_eq!(relay.terminate().code(), Some(0));
     let relay = start(3);
-    let (mut sender, mut coder) = (Ws::hello(&relay, "consumer", "page"), agent(&relay, "coder"));
+    let (mut sender, mut coder) = (Ws::connect_as(&relay, "consumer", "page"), connect_agent(&relay, "coder"));
     await_roster(&mut sender, &[("coder", "s")]);
     expect_routed(&mut sender, "s", &mut coder);
 }
@@ -136,5 +136,5 @@ fn claims_survive_a_restart_with_a_snapshot_and_another_core_count() {
 #[test]
 fn a_socket_that_does_not_read_keeps_its_commands_beside_a_sibling() {
     let relay = start(4);
-    silence::expect_siblings_to_keep_their_claims(&relay, &relay);
+    dead_connections::expect_siblings_to_keep_their_claims(&relay, &relay);
 }

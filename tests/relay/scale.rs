@@ -11,7 +11,7 @@ const EVENTS: u64 = 5;
 #[test]
 fn the_descriptor_table_is_allocated_before_clients_connect() {
     let relay = Relay::start(|options| {
-        options.descriptors(4096);
+        options.descriptor_limit(4096);
     });
     let status = std::fs::read_to_string(format!("/proc/{}/status", relay.pid())).unwrap();
     let size = status.lines().find_map(|line| line.strip_prefix("FDSize:\t")).unwrap();
@@ -20,7 +20,7 @@ fn the_descriptor_table_is_allocated_before_clients_connect() {
 
 #[test]
 fn six_thousand_consumers_get_every_event_and_an_orderly_end() {
-    let descriptors = Flock::raise_descriptor_limit();
+    let descriptors = ConsumerPool::raise_descriptor_limit();
     assert!(
         descriptors > (STREAMS + WEBSOCKETS + 200) as u64,
         "this suite needs more file descriptors than the {descriptors} of `ulimit -Hn`"
@@ -29,17 +29,17 @@ fn six_thousand_consumers_get_every_event_and_an_orderly_end() {
         // All goodbyes at once, on a machine that also runs the clients: the drain may take its time.
         options.env("AEP_DRAIN_TIME", 20);
     });
-    let mut flock = Flock::new();
+    let mut flock = ConsumerPool::new();
     flock.add_streams(&relay, STREAMS, &[("filter", r#"{"session":"s"}"#)]);
     flock.add_websockets(&relay, WEBSOCKETS, "{}");
-    assert_eq!(relay.count("subscribers"), flock.len() as u64);
+    assert_eq!(relay.health_count("subscribers"), flock.len() as u64);
     assert_eq!(relay.metric("connections", "kind=\"sse\""), STREAMS as u64);
     assert_eq!(relay.metric("connections", "kind=\"websocket\""), WEBSOCKETS as u64);
 
     let sent: Vec<String> = (1..=EVENTS).map(|seq| event("s", seq).severity("notice").build()).collect();
     relay.publish(&sent);
     let mut next = vec![0; flock.len()];
-    flock.drive(flock.len() * sent.len(), |member, piece| {
+    flock.read_until_goal(flock.len() * sent.len(), |member, piece| {
         for event in piece.events() {
             assert_eq!(String::from_utf8_lossy(event), sent[next[member]], "consumer {member}");
             next[member] += 1;
@@ -54,18 +54,18 @@ fn six_thousand_consumers_get_every_event_and_an_orderly_end() {
     let mut answers = Vec::new();
     let mut ended = 0;
     while ended < flock.len() {
-        flock.drive(1, |member, piece| {
+        flock.read_until_goal(1, |member, piece| {
             let said = goodbyes.entry(member).or_default();
             match (*said, piece) {
-                (0, Piece::Chunk(b": shutting-down\n\n")) | (1, Piece::Chunk(b"")) => {}
-                (0, Piece::Frame(opcode::TEXT, text)) => {
+                (0, ReceivedUnit::Chunk(b": shutting-down\n\n")) | (1, ReceivedUnit::Chunk(b"")) => {}
+                (0, ReceivedUnit::Frame(opcode::TEXT, text)) => {
                     assert_eq!(String::from_utf8_lossy(text), String::from_utf8_lossy(closing));
                 }
-                (1, Piece::Frame(opcode::CLOSE, code)) => {
+                (1, ReceivedUnit::Frame(opcode::CLOSE, code)) => {
                     assert_eq!(code[..2], 1001_u16.to_be_bytes());
                     answers.push(member);
                 }
-                (2, Piece::End) => ended += 1,
+                (2, ReceivedUnit::End) => ended += 1,
                 (said, piece) => panic!("consumer {member}, after {said} goodbyes: {piece:?}"),
             }
             *said += 1;

@@ -14,12 +14,12 @@ const BATCH: u64 = 200;
 const KIB: usize = 1 << 10;
 
 /// An event of about a kilobyte.
-fn sized(session: &str, seq: u64, severity: &str) -> String {
+fn kilobyte_event(session: &str, seq: u64, severity: &str) -> String {
     event(session, seq).severity(severity).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(850))).build()
 }
 
-fn series(session: &str, seqs: std::ops::RangeInclusive<u64>, severity: &str) -> Vec<String> {
-    seqs.map(|seq| sized(session, seq, severity)).collect()
+fn event_series(session: &str, seqs: std::ops::RangeInclusive<u64>, severity: &str) -> Vec<String> {
+    seqs.map(|seq| kilobyte_event(session, seq, severity)).collect()
 }
 
 /// Publishes in batches of [`BATCH`].
@@ -30,7 +30,7 @@ fn publish_all(relay: &Relay, events: &[String]) {
     }
 }
 
-fn seq_of(event: &str) -> u64 {
+fn event_seq(event: &str) -> u64 {
     serde_json::from_str::<Value>(event).unwrap()["seq"].as_u64().expect("an event with seq")
 }
 
@@ -38,13 +38,13 @@ fn seq_of(event: &str) -> u64 {
 #[track_caller]
 fn drain_stream(stream: &mut Sse, sent: &[String]) -> usize {
     let mut seen = 0;
-    for message in stream.rest() {
+    for message in stream.remaining_messages() {
         if let Message::Event { data, .. } = message {
             assert_eq!(data, sent[seen], "in order and whole");
             seen += 1;
         }
     }
-    stream.expect_end();
+    stream.expect_clean_close();
     seen
 }
 
@@ -60,7 +60,7 @@ fn drain_socket(ws: &mut Ws, sent: &[String], session: &str) -> (usize, Value) {
 fn drain_socket_after(ws: &mut Ws, sent: &[String], mut passed: usize, session: &str) -> (usize, Value) {
     let mut last = passed;
     let closing = loop {
-        let message = ws.message();
+        let message = ws.read_text();
         if sent.get(passed) == Some(&message) {
             passed += 1;
             last = passed;
@@ -81,31 +81,31 @@ fn drain_socket_after(ws: &mut Ws, sent: &[String], mut passed: usize, session: 
 // ── isolation ──
 
 #[test]
-fn stalled_readers_are_cut_and_resume_and_nobody_else_notices() {
+fn stalled_consumers_are_disconnected_and_resume_without_affecting_others() {
     const EVENTS: u64 = 10_000;
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 1024 * KIB);
     });
-    let mut flock = Flock::new();
+    let mut flock = ConsumerPool::new();
     flock.add_streams(&relay, 20, &[]);
     flock.add_websockets(&relay, 20, "{}");
-    let mut streams: Vec<Sse> = (0..3).map(|_| Sse::narrow(&relay, &[])).collect();
+    let mut streams: Vec<Sse> = (0..3).map(|_| Sse::open_with_small_buffer(&relay, &[])).collect();
     let mut sockets: Vec<Ws> = (0..3)
         .map(|_| {
-            let mut ws = Ws::narrow(&relay, "consumer", "watcher", "{}");
+            let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
             ws.subscribe("s", "");
             ws
         })
         .collect();
 
-    let sent = series("s", 1..=EVENTS, "notice");
+    let sent = event_series("s", 1..=EVENTS, "notice");
     let mut positions: Vec<(usize, Option<Value>)> = Vec::new();
     thread::scope(|scope| {
         let publisher = scope.spawn(|| publish_all(&relay, &sent));
         let healthy = scope.spawn(|| {
             let mut next = vec![0; flock.len()];
-            flock.drive(next.len() * sent.len(), |member, piece| {
-                assert_ne!(piece, Piece::End, "consumer {member} was cut");
+            flock.read_until_goal(next.len() * sent.len(), |member, piece| {
+                assert_ne!(piece, ReceivedUnit::End, "consumer {member} was cut");
                 for event in piece.events() {
                     assert!(event == sent[next[member]].as_bytes(), "consumer {member} at {}", next[member]);
                     next[member] += 1;
@@ -148,23 +148,23 @@ fn stalled_readers_are_cut_and_resume_and_nobody_else_notices() {
 /// another. Whoever reads is not cut: publishers wait.
 #[test]
 #[ignore = "slow"]
-fn readers_that_read_are_not_cut_at_the_smallest_queue() {
+fn active_consumers_stay_connected_with_the_smallest_queue() {
     for (body, batch) in [(BODY, 200), (64 * KIB, 50), (4 * KIB, 3)] {
         let relay = Relay::start(|options| {
             options.env("AEP_MAX_BODY", body);
         });
-        let mut flock = Flock::new();
+        let mut flock = ConsumerPool::new();
         flock.add_streams(&relay, 20, &[]);
         flock.add_websockets(&relay, 20, "{}");
         let sessions = ["a", "b", "c"];
-        let sent: Vec<Vec<String>> = sessions.iter().map(|session| series(session, 1..=1500, "notice")).collect();
+        let sent: Vec<Vec<String>> = sessions.iter().map(|session| event_series(session, 1..=1500, "notice")).collect();
         thread::scope(|scope| {
             for events in &sent {
                 scope.spawn(|| events.chunks(batch).for_each(|batch| relay.publish(batch)));
             }
             let mut next = vec![[0; 3]; flock.len()];
-            flock.drive(flock.len() * 3 * 1500, |member, piece| {
-                assert_ne!(piece, Piece::End, "consumer {member} was cut with bodies of {body}");
+            flock.read_until_goal(flock.len() * 3 * 1500, |member, piece| {
+                assert_ne!(piece, ReceivedUnit::End, "consumer {member} was cut with bodies of {body}");
                 for event in piece.events() {
                     let next = &mut next[member];
                     let which =
@@ -182,22 +182,22 @@ fn readers_that_read_are_not_cut_at_the_smallest_queue() {
 // ── accounting ──
 
 /// A reader of either binding that takes a little at a time, and what it has been told.
-struct Account {
+struct DeliveryTally {
     next: u64,
     seen: u64,
     announced: u64,
     pending: u64,
 }
 
-impl Account {
+impl DeliveryTally {
     fn new() -> Self {
         Self { next: 1, seen: 0, announced: 0, pending: 0 }
     }
 
     /// Every number is either seen or was announced as missing right before.
     #[track_caller]
-    fn event(&mut self, data: &str) {
-        let seq = seq_of(data);
+    fn on_event(&mut self, data: &str) {
+        let seq = event_seq(data);
         assert_eq!(seq, self.next + self.pending, "the announcement is exact");
         self.next = seq + 1;
         self.seen += 1;
@@ -205,7 +205,7 @@ impl Account {
     }
 
     #[track_caller]
-    fn dropped(&mut self, count: u64) {
+    fn on_dropped(&mut self, count: u64) {
         assert!(count > 0);
         assert_eq!(self.pending, 0, "one announcement tells of all that is missing between two events");
         self.pending += count;
@@ -215,71 +215,71 @@ impl Account {
 
 /// One message of a stream into its account.
 #[track_caller]
-fn account_stream(stream: &mut Sse, account: &mut Account) {
-    match stream.message() {
-        Message::Event { data, .. } => account.event(&data),
+fn tally_sse_message(stream: &mut Sse, account: &mut DeliveryTally) {
+    match stream.next_message() {
+        Message::Event { data, .. } => account.on_event(&data),
         Message::Comment(text) => {
             let count = text.strip_prefix("dropped ").unwrap_or_else(|| panic!("{text:?}"));
-            account.dropped(count.parse().expect("a count"));
+            account.on_dropped(count.parse().expect("a count"));
         }
     }
 }
 
 /// One message of a socket into its account.
 #[track_caller]
-fn account_socket(ws: &mut Ws, account: &mut Account) {
-    let message = ws.message();
+fn tally_websocket_message(ws: &mut Ws, account: &mut DeliveryTally) {
+    let message = ws.read_text();
     let value: Value = serde_json::from_str(&message).unwrap();
     if value["type"] == "dropped" {
         assert_eq!(value.as_object().unwrap().len(), 2, "type and count: {message}");
-        account.dropped(value["count"].as_u64().expect("a count"));
+        account.on_dropped(value["count"].as_u64().expect("a count"));
     } else {
-        account.event(&message);
+        account.on_event(&message);
     }
 }
 
 /// Field report: publish succeeded a hundred thousand times, and most of it was lost without a word.
 #[test]
 #[ignore = "slow"]
-fn what_is_dropped_is_announced_to_the_event() {
+fn drop_notices_count_exactly_the_dropped_events() {
     const EVENTS: u64 = 20_000;
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", BODY);
     });
-    let mut stream = Sse::narrow(&relay, &[]);
-    let mut ws = Ws::narrow(&relay, "consumer", "watcher", "{}");
+    let mut stream = Sse::open_with_small_buffer(&relay, &[]);
+    let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
     ws.subscribe("s", "");
-    let (mut by_stream, mut by_socket) = (Account::new(), Account::new());
+    let (mut by_stream, mut by_socket) = (DeliveryTally::new(), DeliveryTally::new());
     // Ten events are read for every two hundred published.
     let mut seq = 0;
     while seq < EVENTS {
         let batch: Vec<String> =
-            (1..=BATCH).map(|n| sized("s", seq + n, if n % 2 == 0 { "info" } else { "debug" })).collect();
+            (1..=BATCH).map(|n| kilobyte_event("s", seq + n, if n % 2 == 0 { "info" } else { "debug" })).collect();
         relay.publish(&batch);
         seq += BATCH;
         for _ in 0..10 {
-            account_stream(&mut stream, &mut by_stream);
-            account_socket(&mut ws, &mut by_socket);
+            tally_sse_message(&mut stream, &mut by_stream);
+            tally_websocket_message(&mut ws, &mut by_socket);
         }
     }
     // Both read all there is, until what is missing is exactly what the relay has counted as dropped.
     while 2 * EVENTS - by_stream.seen - by_socket.seen > relay.metric("dropped", "") {
-        while by_stream.seen < EVENTS && has_more(&mut stream) {
-            account_stream(&mut stream, &mut by_stream);
+        while by_stream.seen < EVENTS && has_pending_message(&mut stream) {
+            tally_sse_message(&mut stream, &mut by_stream);
         }
-        while by_socket.seen < EVENTS && has_more(&mut ws) {
-            account_socket(&mut ws, &mut by_socket);
+        while by_socket.seen < EVENTS && has_pending_message(&mut ws) {
+            tally_websocket_message(&mut ws, &mut by_socket);
         }
     }
     let dropped = relay.metric("dropped", "");
     assert!(dropped > 0, "the readers fell behind");
     // A last event tells of what was dropped behind the last one seen.
-    relay.publish(&[sized("s", EVENTS + 1, "notice")]);
+    relay.publish(&[kilobyte_event("s", EVENTS + 1, "notice")]);
     while by_stream.next <= EVENTS {
-        account_stream(&mut stream, &mut by_stream);
+        tally_sse_message(&mut stream, &mut by_stream);
     }
     while by_socket.next <= EVENTS {
-        account_socket(&mut ws, &mut by_socket);
+        tally_websocket_message(&mut ws, &mut by_socket);
     }
     for account in [&by_stream, &by_socket] {
         assert_eq!(account.seen + account.announced, EVENTS + 1, "seen + announced = published");
@@ -289,13 +289,13 @@ fn what_is_dropped_is_announced_to_the_event() {
 }
 
 /// Whether a message can be read now or soon.
-fn has_more(http: &mut Http) -> bool {
-    if !http.unread().is_empty() {
+fn has_pending_message(http: &mut Http) -> bool {
+    if !http.unread_text().is_empty() {
         return true;
     }
     let stream = http.stream();
     stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    let more = match uninterrupted(|| stream.peek(&mut [0])) {
+    let more = match retry_on_interrupt(|| stream.peek(&mut [0])) {
         Ok(count) => count > 0,
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => false,
         Err(error) => panic!("the connection broke: {error}"),
@@ -305,25 +305,25 @@ fn has_more(http: &mut Http) -> bool {
 }
 
 #[test]
-fn a_notice_that_finds_no_room_cuts_and_the_resume_brings_what_was_dropped_too() {
+fn notice_event_on_a_full_queue_disconnects_and_resume_includes_dropped_events() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", BODY);
         // On one core an event has been delivered once its publisher is answered.
         options.env("AEP_CORES", 1);
     });
-    let mut ws = Ws::narrow(&relay, "consumer", "watcher", "{}");
+    let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
     ws.subscribe("s", "");
     let mut sent = Vec::new();
     while relay.metric("dropped", "") == 0 {
         let from = sent.len() as u64 + 1;
-        let batch = series("s", from..=from + BATCH - 1, "info");
+        let batch = event_series("s", from..=from + BATCH - 1, "info");
         relay.publish(&batch);
         sent.extend(batch);
     }
     // Room was kept for what may not be dropped: some of it fits, and only beyond that comes the cut.
     let notices = |sent: &[String], count: u64| {
         let from = sent.len() as u64 + 1;
-        series("s", from..=from + count - 1, "notice")
+        event_series("s", from..=from + count - 1, "notice")
     };
     let first = notices(&sent, 40);
     relay.publish(&first);
@@ -335,7 +335,7 @@ fn a_notice_that_finds_no_room_cuts_and_the_resume_brings_what_was_dropped_too()
     wait_until("the cut comes last", || relay.metric("slow_consumers", "") == 1);
     let (seen, delivered) = drain_socket(&mut ws, &sent, "s");
     assert!(seen < sent.len() - 1);
-    let mut resumed = Ws::hello(&relay, "consumer", "watcher");
+    let mut resumed = Ws::connect_as(&relay, "consumer", "watcher");
     resumed.subscribe("s", &format!(r#""from":{delivered}"#));
     resumed.expect(&sent[seen..]);
 }
@@ -343,27 +343,28 @@ fn a_notice_that_finds_no_room_cuts_and_the_resume_brings_what_was_dropped_too()
 // ── commands ──
 
 #[test]
-fn a_command_that_its_target_cannot_take_is_refused() {
+fn command_is_rejected_when_its_targets_queue_is_full() {
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", BODY);
     });
-    let mut target = Ws::narrow(&relay, "both", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    target.text(event("own", 1).build());
+    let mut target =
+        Ws::connect_with_small_buffer(&relay, "both", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    target.send_text(event("own", 1).build());
     target.subscribe("s", r#""filter":{"session":"noise"}"#);
-    let mut sender = Ws::hello(&relay, "consumer", "controller");
+    let mut sender = Ws::connect_as(&relay, "consumer", "controller");
     // Events that may be dropped fill its queue to the brim and do not cut it. The system's own buffers grow a little
     // at first.
     let (mut seq, mut full) = (0, 0);
     while full < 5 {
         let dropped = relay.metric("dropped", "");
-        relay.publish(&series("noise", seq + 1..=seq + BATCH, "info"));
+        relay.publish(&event_series("noise", seq + 1..=seq + BATCH, "info"));
         seq += BATCH;
         full = if relay.metric("dropped", "") > dropped { full + 1 } else { 0 };
     }
     assert_eq!(relay.metric("slow_consumers", ""), 0);
     let large = format!(r#"{{"reason":"{}"}}"#, "x".repeat(BODY - 1000));
     let command = command("control.cancel", "own").data(&large).build();
-    sender.text(&command);
+    sender.send_text(&command);
     let refusal = sender.expect_error("no-route");
     let id = serde_json::from_str::<Value>(&command).unwrap()["id"].clone();
     assert_eq!(refusal["cause"], id);
@@ -371,14 +372,15 @@ fn a_command_that_its_target_cannot_take_is_refused() {
     // Nothing of it is in the session's history, and the claim is gone.
     let history = Sse::replay(&relay, &[("filter", r#"{"session":"own"}"#)]);
     assert_eq!(history.len(), 1, "{history:?}");
-    sender.text(&command);
+    sender.send_text(&command);
     sender.expect_error("no-route");
     // A target that reads gets it.
-    let mut target = Ws::hello_with(&relay, "both", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    target.text(event("own", 2).build());
-    target.sync();
-    sender.text(&command);
-    sender.sync();
+    let mut target =
+        Ws::connect_with_capabilities(&relay, "both", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    target.send_text(event("own", 2).build());
+    target.sync_with_ping();
+    sender.send_text(&command);
+    sender.sync_with_ping();
     target.expect(&[&command]);
 }
 
@@ -387,17 +389,17 @@ fn a_command_that_its_target_cannot_take_is_refused() {
 /// What readers that do not read may cost: their queues, and nothing more.
 #[test]
 #[ignore = "slow"]
-fn stalled_readers_hold_no_more_than_their_queues() {
+fn stalled_consumers_use_no_more_memory_than_their_queues() {
     const READERS: usize = 100;
     const QUEUE: usize = (64 + 64) * KIB;
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 64 * KIB).env("AEP_DELIVERY_BYTES", 1024 * KIB).env("AEP_BUFFER", 100);
     });
-    let stalled: Vec<Sse> = (0..READERS).map(|_| Sse::narrow(&relay, &[])).collect();
+    let stalled: Vec<Sse> = (0..READERS).map(|_| Sse::open_with_small_buffer(&relay, &[])).collect();
     let before = relay.resident_kib();
     let mut healthy = Sse::open(&relay, "/stream");
     for batch in 0..1000 {
-        let events = series("s", batch * 50 + 1..=batch * 50 + 50, "info");
+        let events = event_series("s", batch * 50 + 1..=batch * 50 + 50, "info");
         relay.publish(&events);
         healthy.expect(&events);
     }
@@ -411,24 +413,24 @@ fn stalled_readers_hold_no_more_than_their_queues() {
 }
 
 #[test]
-fn all_backlogs_together_have_a_budget() {
+fn total_backlog_of_all_consumers_is_limited() {
     const BUDGET: usize = 1024 * KIB;
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 64 * KIB).env("AEP_DELIVERY_BYTES", 256 * KIB).env("AEP_BACKLOG_BYTES", BUDGET);
     });
-    let stalled: Vec<Sse> = (0..40).map(|_| Sse::narrow(&relay, &[])).collect();
+    let stalled: Vec<Sse> = (0..40).map(|_| Sse::open_with_small_buffer(&relay, &[])).collect();
     let mut healthy = Sse::open(&relay, "/stream");
     let mut seq = 0;
     // Forty full queues would be five times the budget.
     while relay.metric("slow_consumers", "") == 0 {
         assert!(seq < 100_000, "nobody was cut; backlog {}", relay.metric("backlog_bytes", ""));
-        let events = series("s", seq + 1..=seq + 50, "info");
+        let events = event_series("s", seq + 1..=seq + 50, "info");
         relay.publish(&events);
         healthy.expect(&events);
         seq += 50;
     }
     for _ in 0..100 {
-        let events = series("s", seq + 1..=seq + 50, "info");
+        let events = event_series("s", seq + 1..=seq + 50, "info");
         relay.publish(&events);
         healthy.expect(&events);
         seq += 50;
@@ -451,7 +453,7 @@ fn stalled_consumers_are_disconnected_before_a_new_one_with_a_larger_backlog() {
     // the encrypted event is a backlog at once.
     let fall_behind = |index: usize, bytes: usize| {
         let session = format!("session-{index}");
-        let stream = Sse::narrow(&relay, &[("filter", &json!({"session": session}).to_string())]);
+        let stream = Sse::open_with_small_buffer(&relay, &[("filter", &json!({"session": session}).to_string())]);
         let unread = [event(&session, 1).data(&json!({"text": "x".repeat(bytes)}).to_string()).build()];
         relay.publish(&unread);
         (stream, unread)
@@ -476,25 +478,26 @@ fn a_replay_is_paced_by_the_socket() {
     });
     let mut sent = Vec::new();
     for session in ["a", "b"] {
-        let events = series(session, 1..=8000, "notice");
+        let events = event_series(session, 1..=8000, "notice");
         for batch in events.chunks(50) {
             relay.publish(batch);
         }
         sent.push(events);
     }
     let before = relay.resident_kib();
-    let mut streams: Vec<Sse> = (0..READERS / 2).map(|_| Sse::narrow(&relay, &[("from", "all")])).collect();
+    let mut streams: Vec<Sse> =
+        (0..READERS / 2).map(|_| Sse::open_with_small_buffer(&relay, &[("from", "all")])).collect();
     let mut sockets: Vec<Ws> = (0..READERS / 2)
         .map(|_| {
-            let mut ws = Ws::narrow(&relay, "consumer", "watcher", "{}");
+            let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
             ws.subscribe("s", r#""from":"all""#);
             ws
         })
         .collect();
     // Sixteen megabytes wait for each of them; all have begun, and stand at a full socket.
-    let stream_firsts: Vec<String> = streams.iter_mut().map(Sse::event).collect();
-    let socket_firsts: Vec<String> = sockets.iter_mut().map(Ws::message).collect();
-    let last = sized("a", 8001, "notice");
+    let stream_firsts: Vec<String> = streams.iter_mut().map(Sse::next_event).collect();
+    let socket_firsts: Vec<String> = sockets.iter_mut().map(Ws::read_text).collect();
+    let last = kilobyte_event("a", 8001, "notice");
     relay.publish(&[&last]);
     sent[0].push(last);
     let grown = relay.resident_kib().saturating_sub(before) as usize * KIB;
@@ -517,10 +520,10 @@ fn a_replay_is_paced_by_the_socket() {
     };
     thread::scope(|scope| {
         for (stream, first) in streams.iter_mut().zip(stream_firsts) {
-            scope.spawn(move || check(first, Box::new(|| stream.event())));
+            scope.spawn(move || check(first, Box::new(|| stream.next_event())));
         }
         for (ws, first) in sockets.iter_mut().zip(socket_firsts) {
-            scope.spawn(move || check(first, Box::new(|| ws.message())));
+            scope.spawn(move || check(first, Box::new(|| ws.read_text())));
         }
     });
 }
@@ -533,18 +536,18 @@ fn memory_is_flat_once_the_replay_buffer_is_full() {
     let relay = Relay::start(|options| {
         options.env("AEP_BUFFER", 100);
     });
-    let mut flock = Flock::new();
+    let mut flock = ConsumerPool::new();
     flock.add_streams(&relay, READERS, &[]);
     let mut resident = Vec::new();
     for half in 0..3 {
-        let sent = series("s", half * HALF + 1..=(half + 1) * HALF, "info");
+        let sent = event_series("s", half * HALF + 1..=(half + 1) * HALF, "info");
         thread::scope(|scope| {
             scope.spawn(|| {
                 for event in sent.chunks(20) {
                     relay.publish(event);
                 }
             });
-            flock.drive(READERS * sent.len(), |_, piece| piece.events().count());
+            flock.read_until_goal(READERS * sent.len(), |_, piece| piece.events().count());
         });
         resident.push(relay.resident_kib());
     }
@@ -556,16 +559,17 @@ fn memory_is_flat_once_the_replay_buffer_is_full() {
 
 /// Connects an agent that claims the session `mine`, subscribes to `busy` with `members`, and does not read.
 fn lagging_agent(relay: &Relay, members: &str) -> Ws {
-    let mut agent = Ws::narrow(relay, "emitter", "lagging", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    agent.text(event("mine", 0).build());
+    let mut agent =
+        Ws::connect_with_small_buffer(relay, "emitter", "lagging", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    agent.send_text(event("mine", 0).build());
     agent.subscribe("s", &format!(r#""filter":{{"session":"busy"}}{members}"#));
     agent
 }
 
 fn send_command(sender: &mut Ws, id: &str) -> String {
     let sent = command("control.cancel", "mine").id(id).build();
-    sender.text(&sent);
-    sender.sync();
+    sender.send_text(&sent);
+    sender.sync_with_ping();
     sent
 }
 
@@ -578,8 +582,8 @@ fn commands_overtake_the_events_queued_for_a_lagging_agent_and_keep_their_order(
             options.env("AEP_DELIVERY_BYTES", delivery_bytes);
         });
         let mut agent = lagging_agent(&relay, members);
-        let mut sender = Ws::hello(&relay, "consumer", "page");
-        let events = series("busy", 1..=6000, "debug");
+        let mut sender = Ws::connect_as(&relay, "consumer", "page");
+        let events = event_series("busy", 1..=6000, "debug");
         let mut commands = Vec::new();
         for (index, part) in events.chunks(2000).enumerate() {
             publish_all(&relay, part);
@@ -587,7 +591,7 @@ fn commands_overtake_the_events_queued_for_a_lagging_agent_and_keep_their_order(
         }
 
         let messages =
-            std::iter::repeat_with(|| agent.message()).filter(|text| !text.starts_with(r#"{"type":"cursor""#));
+            std::iter::repeat_with(|| agent.read_text()).filter(|text| !text.starts_with(r#"{"type":"cursor""#));
         let received: Vec<String> = messages.take(events.len() + commands.len()).collect();
         let last = received.iter().position(|message| message == &commands[2]).unwrap();
         assert!(last < 600, "{last} events of 1 KiB came before the last command");
@@ -606,11 +610,11 @@ fn closing_reports_the_last_event_sent_although_a_command_overtook_others() {
     let mut agent = lagging_agent(&relay, "");
     // A second subscription gives the agent its own position log.
     agent.subscribe("other", r#""filter":{"session":"other"}"#);
-    let events = series("busy", 1..=5000, "warning");
+    let events = event_series("busy", 1..=5000, "warning");
     publish_all(&relay, &events[..1500]);
-    let sent = send_command(&mut Ws::hello(&relay, "consumer", "page"), "c");
+    let sent = send_command(&mut Ws::connect_as(&relay, "consumer", "page"), "c");
     let mut passed = 0;
-    while agent.message() != sent {
+    while agent.read_text() != sent {
         passed += 1;
     }
     assert!(passed < 600, "{passed} events came before the command");
@@ -625,19 +629,20 @@ fn closing_reports_the_last_event_sent_although_a_command_overtook_others() {
 
 #[test]
 fn a_finite_response_waits_for_a_reader_that_pauses() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let large = event("s", 1).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(2 << 20))).build();
     relay.publish(&[&large]);
     let from = r#"[{"session":"s","epoch":0,"seq":0}]"#;
-    let mut replays = [("from", from), ("cursor", "start")].map(|start| Sse::narrow(&relay, &[start, ("live", "0")]));
-    let mut history = Http::connect_narrow(&relay);
+    let mut replays =
+        [("from", from), ("cursor", "start")].map(|start| Sse::open_with_small_buffer(&relay, &[start, ("live", "0")]));
+    let mut history = Http::connect_with_small_buffer(&relay);
     history.send(request("GET", "/history?session=s", &[("Connection", "close")], b""));
     // A closing connection whose peer does not answer is given up after five seconds at most.
     thread::sleep(Duration::from_secs(7));
     for replay in &mut replays {
-        let chunks: Vec<_> = std::iter::from_fn(|| replay.chunk()).collect();
+        let chunks: Vec<_> = std::iter::from_fn(|| replay.read_chunk()).collect();
         let is_complete = String::from_utf8(chunks.concat()).unwrap().contains(&large);
         assert!(is_complete, "the replay lacks its event");
     }
-    assert!(history.response().text().contains(&large), "the history lacks its event");
+    assert!(history.read_response().text().contains(&large), "the history lacks its event");
 }

@@ -10,11 +10,11 @@ const MIB: usize = 1 << 20;
 
 /// Returns the bytes in the send queues of the relay's sockets.
 fn kernel_bytes(relay: &Relay) -> usize {
-    kernel::queued_bytes(relay).unsent
+    socket_queues::queued_bytes(relay).unsent
 }
 
 /// Returns an event of about `bytes` bytes that compresses badly.
-fn noise(session: &str, seq: u64, bytes: usize) -> String {
+fn incompressible_event(session: &str, seq: u64, bytes: usize) -> String {
     let mut hasher = DefaultHasher::new();
     let mut letter = |index: usize| {
         (seq, index).hash(&mut hasher);
@@ -49,13 +49,13 @@ fn deliver_and_measure(relay: &Relay, events: &[String]) -> usize {
 #[test]
 #[ignore = "slow"]
 fn a_thousand_vanished_consumers_fit_in_a_budget_of_256_mib() {
-    Flock::raise_descriptor_limit();
+    ConsumerPool::raise_descriptor_limit();
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", 2).env("AEP_MEMORY", "256MiB");
     });
     let vanished: Vec<_> = (0..1000).map(|_| Sse::subscribe(&relay, &[])).collect();
-    vanished.iter().for_each(|stream| stream.vanish());
-    let events: Vec<_> = (1..=16).map(|seq| noise("s", seq, 40_000)).collect();
+    vanished.iter().for_each(|stream| stream.start_dropping_packets());
+    let events: Vec<_> = (1..=16).map(|seq| incompressible_event("s", seq, 40_000)).collect();
     let most = deliver_and_measure(&relay, &events);
     assert!(most < 64 * MIB, "the sockets hold {} MiB", most / MIB);
 
@@ -64,7 +64,7 @@ fn a_thousand_vanished_consumers_fit_in_a_budget_of_256_mib() {
         // The metric includes the kernel's overhead for each segment.
         held > 16 * MIB && (held..2 * held).contains(&reported)
     });
-    let large = [noise("s", 17, 3 * MIB)];
+    let large = [incompressible_event("s", 17, 3 * MIB)];
     assert!(deliver_and_measure(&relay, &large) < 64 * MIB);
 }
 
@@ -84,14 +84,15 @@ fn stalled_sockets_are_limited_with_every_transport_and_event_size() {
             };
         });
         let stall = |_| {
-            let mut http = Http::connect_narrow(&relay);
+            let mut http = Http::connect_with_small_buffer(&relay);
             let fields = [("Accept-Encoding", "gzip")];
             http.send(request("GET", "/stream", &fields, b""));
-            assert_eq!(http.response_head().status, 200);
+            assert_eq!(http.read_response_head().status, 200);
             http
         };
         let _stalled: Vec<_> = (0..100).map(stall).collect();
-        let events: Vec<_> = (1..=400_000 / event_bytes).map(|seq| noise("s", seq as u64, event_bytes)).collect();
+        let events: Vec<_> =
+            (1..=400_000 / event_bytes).map(|seq| incompressible_event("s", seq as u64, event_bytes)).collect();
         let most = deliver_and_measure(&relay, &events);
         assert!(most < 10 * MIB, "{transport}, events of {event_bytes} bytes: the sockets hold {most} bytes");
     }
@@ -100,7 +101,7 @@ fn stalled_sockets_are_limited_with_every_transport_and_event_size() {
 #[test]
 fn consumers_that_read_are_not_disconnected_by_a_burst_above_the_socket_budget() {
     let relay = small_relay(|_| {});
-    let events: Vec<_> = (1..=3).map(|seq| noise("s", seq, 200_000)).collect();
+    let events: Vec<_> = (1..=3).map(|seq| incompressible_event("s", seq, 200_000)).collect();
     let mut streams: Vec<_> = (0..100).map(|_| Sse::subscribe(&relay, &[])).collect();
     thread::scope(|scope| {
         for stream in &mut streams {
@@ -112,22 +113,22 @@ fn consumers_that_read_are_not_disconnected_by_a_burst_above_the_socket_budget()
 }
 
 /// Connects 50 consumers that will not read, and 50 that receive no packets.
-fn absent_consumers(relay: &Relay) -> (Vec<Sse>, Vec<Sse>) {
+fn connect_unresponsive_consumers(relay: &Relay) -> (Vec<Sse>, Vec<Sse>) {
     let (paused, unreachable): (Vec<_>, Vec<_>) =
-        (0..50).map(|_| (Sse::narrow(relay, &[]), Sse::subscribe(relay, &[]))).unzip();
-    unreachable.iter().for_each(|stream| stream.vanish());
+        (0..50).map(|_| (Sse::open_with_small_buffer(relay, &[]), Sse::subscribe(relay, &[]))).unzip();
+    unreachable.iter().for_each(|stream| stream.start_dropping_packets());
     (paused, unreachable)
 }
 
 #[test]
 fn consumers_that_pause_or_lose_packets_for_seconds_lose_nothing_while_socket_memory_is_short() {
     let relay = small_relay(|_| {});
-    let (paused, unreachable) = absent_consumers(&relay);
-    let events = [noise("s", 1, 400_000)];
+    let (paused, unreachable) = connect_unresponsive_consumers(&relay);
+    let events = [incompressible_event("s", 1, 400_000)];
     relay.publish(&events);
     wait_until("the budget is used up", || relay.metric("socket_bytes", "") as usize > 7 * MIB);
     thread::sleep(Duration::from_secs(4));
-    unreachable.iter().for_each(|stream| stream.reappear());
+    unreachable.iter().for_each(|stream| stream.stop_dropping_packets());
     thread::scope(|scope| {
         for mut stream in unreachable.into_iter().chain(paused) {
             let events = &events;
@@ -141,10 +142,10 @@ fn consumers_that_pause_or_lose_packets_for_seconds_lose_nothing_while_socket_me
 #[ignore = "slow"]
 fn consumers_that_stay_stalled_are_reset_until_a_quarter_of_the_socket_budget_is_free() {
     let relay = small_relay(|options| _ = options.timeout_ms("SOCKET_RESET", 5000));
-    let _absent = absent_consumers(&relay);
-    relay.publish(&[noise("s", 1, 400_000)]);
+    let _absent = connect_unresponsive_consumers(&relay);
+    relay.publish(&[incompressible_event("s", 1, 400_000)]);
     // This is shorter than the timeout that ends any connection without progress.
-    wait::wait_within(Duration::from_secs(75), "consumers are reset", || relay.metric("slow_consumers", "") > 0);
+    wait::wait_with_timeout(Duration::from_secs(75), "consumers are reset", || relay.metric("slow_consumers", "") > 0);
     wait_until("a quarter is free again", || relay.metric("socket_bytes", "") as usize <= 6 * MIB);
     wait_until("the limit is logged", || relay.stderr().contains("AEP_BACKLOG_BYTES is reached"));
     assert!(relay.metric("slow_consumers", "") < 30, "more connections were reset than necessary");
@@ -159,9 +160,9 @@ fn sockets_that_the_relay_has_closed_still_count() {
     let mut stalled = Vec::new();
     for round in 0..10 {
         // Six sockets leave the budget more than half empty, so they are closed normally at first.
-        stalled.extend((0..6).map(|_| Sse::narrow(&relay, &[])));
+        stalled.extend((0..6).map(|_| Sse::open_with_small_buffer(&relay, &[])));
         for seq in 0..4 {
-            relay.publish(&[noise("s", 4 * round + seq, 300_000)]);
+            relay.publish(&[incompressible_event("s", 4 * round + seq, 300_000)]);
         }
         wait_until("the consumers are disconnected", || relay.metric("connections", "sse") == 0);
         let held = kernel_bytes(&relay);
@@ -173,15 +174,15 @@ fn sockets_that_the_relay_has_closed_still_count() {
 
 /// Requests a history of about 200 KB, and shuts down the sending side once the response has begun.
 fn half_closed_download(relay: &Relay) -> Http {
-    let mut http = Http::connect_narrow(relay);
+    let mut http = Http::connect_with_small_buffer(relay);
     http.send(request("GET", "/history?session=stored", &[], b""));
     http.stream().peek(&mut [0]).unwrap();
-    http.finish();
+    http.shutdown_write();
     http
 }
 
 fn store_history(relay: &Relay) {
-    relay.publish(&(1..=10).map(|seq| noise("stored", seq, 20_000)).collect::<Vec<_>>());
+    relay.publish(&(1..=10).map(|seq| incompressible_event("stored", seq, 20_000)).collect::<Vec<_>>());
 }
 
 #[test]
@@ -191,8 +192,8 @@ fn a_half_closed_client_gets_its_whole_response_while_socket_memory_is_short() {
     let mut downloads: Vec<_> = (0..30).map(|_| half_closed_download(&relay)).collect();
     wait_until("over half of the budget is in use", || relay.metric("socket_bytes", "") as usize > 4 * MIB);
     for http in &mut downloads {
-        assert!(http.response().text().len() > 200_000);
-        http.expect_end();
+        assert!(http.read_response().text().len() > 200_000);
+        http.expect_clean_close();
     }
 }
 
@@ -213,27 +214,29 @@ fn a_probe_closes_a_vanished_claimant_but_not_one_that_is_too_busy_to_read() {
         options.token("secret");
     });
     let claim = |name: &str, session: &str| {
-        let mut agent = Ws::narrow(&relay, "emitter", name, r#"{"control":{"accepts":["control.cancel"]}}"#);
-        agent.text(event(session, 0).build());
-        agent.sync();
+        let mut agent =
+            Ws::connect_with_small_buffer(&relay, "emitter", name, r#"{"control":{"accepts":["control.cancel"]}}"#);
+        agent.send_text(event(session, 0).build());
+        agent.sync_with_ping();
         agent
     };
     // The first leaves its socket writable, and the second fills it.
     let mut busy = [10, 100].map(|count| {
         let mut agent = claim(&format!("busy-{count}"), &format!("claimed-{count}"));
         agent.subscribe("s", &format!(r#""filter":{{"session":"events-{count}"}}"#));
-        let events: Vec<_> = (1..=count).map(|seq| noise(&format!("events-{count}"), seq, 10_000)).collect();
+        let events: Vec<_> =
+            (1..=count).map(|seq| incompressible_event(&format!("events-{count}"), seq, 10_000)).collect();
         relay.publish(&events);
         (agent, events)
     });
     let vanished = claim("vanished", "claimed-last");
-    vanished.vanish();
+    vanished.start_dropping_packets();
     let _rivals =
         ["claimed-10", "claimed-100", "claimed-last"].map(|session| claim(&format!("rival-{session}"), session));
 
     wait_until("the vanished claimant is disconnected", || relay.metric("endings", "silent") > 0);
     for (agent, events) in &mut busy {
         agent.expect(events);
-        agent.sync();
+        agent.sync_with_ping();
     }
 }

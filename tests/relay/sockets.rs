@@ -12,16 +12,16 @@ use std::process::{Child, Command, Output, Stdio};
 use crate::support::*;
 
 /// A relay on two sockets, in a directory that goes with it.
-struct Local {
+struct UnixSocketRelay {
     directory: PathBuf,
     relay: Child,
     lines: Vec<String>,
 }
 
-impl Local {
+impl UnixSocketRelay {
     #[track_caller]
     fn start(name: &str) -> Self {
-        let directory = crate::support::system_scratch(&format!("sockets-{name}"));
+        let directory = crate::support::system_scratch_path(&format!("sockets-{name}"));
         fs::create_dir_all(&directory).unwrap();
         let (relay, lines) = Self::run(&directory);
         Self { directory, relay, lines }
@@ -42,7 +42,7 @@ impl Local {
 
     /// What a command prints that is sent there.
     #[track_caller]
-    fn printed(&self, arguments: &[&str]) -> String {
+    fn run_for_stdout(&self, arguments: &[&str]) -> String {
         let mut options = Options::default();
         options.env("AEP_URL", self.url("relay")).env("AEP_ADMIN_URL", self.url("admin"));
         let output: Output = options.command().args(arguments).output().unwrap();
@@ -51,7 +51,7 @@ impl Local {
     }
 }
 
-impl Drop for Local {
+impl Drop for UnixSocketRelay {
     fn drop(&mut self) {
         let _ = self.relay.kill();
         let _ = self.relay.wait();
@@ -60,36 +60,36 @@ impl Drop for Local {
 }
 
 #[test]
-fn a_relay_without_a_port_is_spoken_with_through_its_socket() {
-    let mut local = Local::start("spoken");
+fn commands_reach_a_relay_through_its_unix_socket() {
+    let mut local = UnixSocketRelay::start("spoken");
     assert!(local.lines[0].starts_with(&format!("aep-relay on {} (", local.url("relay"))), "{:?}", local.lines);
     assert_eq!(local.lines[1], format!("admin on {}", local.url("admin")));
     let mode = |name: &str| fs::metadata(local.directory.join(name)).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode("relay"), mode("admin")), (0o666, 0o600), "operators are this user alone");
 
     // By POST, event stream and WebSocket.
-    local.printed(&["check"]);
-    local.printed(&["pub", "--type=run.started", "--session=s1"]);
+    local.run_for_stdout(&["check"]);
+    local.run_for_stdout(&["pub", "--type=run.started", "--session=s1"]);
     let filter = ["tail", "--session=s1", "--from=all", "-n1"];
-    assert!(local.printed(&filter).contains("run.started"));
-    assert!(local.printed(&["sessions", "--find=s1"]).contains("\"highest\":\"0:0\""));
+    assert!(local.run_for_stdout(&filter).contains("run.started"));
+    assert!(local.run_for_stdout(&["sessions", "--find=s1"]).contains("\"highest\":\"0:0\""));
 
     // The next process takes the place of one that is gone, and of none that lives.
     let second = Options::default().command().env("AEP_LISTEN", local.url("relay")).output().unwrap();
     assert!(!second.status.success() && String::from_utf8(second.stderr).unwrap().contains("cannot listen on unix:"));
     local.relay.kill().unwrap();
     local.relay.wait().unwrap();
-    (local.relay, local.lines) = Local::run(&local.directory);
-    assert_eq!(local.printed(&["sessions"]), "");
+    (local.relay, local.lines) = UnixSocketRelay::run(&local.directory);
+    assert_eq!(local.run_for_stdout(&["sessions"]), "");
 }
 
 #[test]
 fn a_socket_that_a_service_manager_has_opened_keeps_its_mode() {
-    let path = crate::support::system_scratch("given");
+    let path = crate::support::system_scratch_path("given");
     let socket = UnixListener::bind(&path).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o660)).unwrap();
     let mut options = Options::default();
-    options.before("exec 3<&0 0</dev/null; export LISTEN_FDS=1 LISTEN_PID=$$");
+    options.shell_prelude("exec 3<&0 0</dev/null; export LISTEN_FDS=1 LISTEN_PID=$$");
     let mut command = options.command();
     let mut relay = command.stdin(std::os::fd::OwnedFd::from(socket)).spawn().unwrap();
     let mut line = String::new();

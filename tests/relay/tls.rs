@@ -29,25 +29,25 @@ fn start_with(certificate: &Certificate, settings: &[(&str, &str)]) -> Relay {
     })
 }
 
-fn socket(address: SocketAddr) -> TcpStream {
+fn connect_tcp(address: SocketAddr) -> TcpStream {
     let socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
     socket.set_nodelay(true).unwrap();
     socket
 }
 
-fn client(address: SocketAddr, config: Arc<ClientConfig>) -> Client {
-    StreamOwned::new(ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap(), socket(address))
+fn tls_client(address: SocketAddr, config: Arc<ClientConfig>) -> Client {
+    StreamOwned::new(ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap(), connect_tcp(address))
 }
 
-fn established(relay: &Relay) -> Client {
-    let mut client = client(relay.address(), Certificate::client(&TLS13));
+fn connect_with_handshake(relay: &Relay) -> Client {
+    let mut client = tls_client(relay.address(), Certificate::client_config(&TLS13));
     client.conn.complete_io(&mut client.sock).unwrap();
     client
 }
 
 /// Takes the records that the client wants to send.
-fn records(client: &mut Client) -> Vec<u8> {
+fn take_outgoing_records(client: &mut Client) -> Vec<u8> {
     let mut records = Vec::new();
     while client.conn.write_tls(&mut records).unwrap() > 0 {}
     records
@@ -55,14 +55,14 @@ fn records(client: &mut Client) -> Vec<u8> {
 
 /// Reads to the end. Over TLS that fails without `close_notify`.
 #[track_caller]
-fn rest(stream: impl Read) -> String {
+fn read_remaining_text(stream: impl Read) -> String {
     std::io::read_to_string(stream).unwrap()
 }
 
 #[track_caller]
 fn expect_health(client: &mut Client) {
     client.write_all(HEALTH).unwrap();
-    assert!(rest(client).starts_with("HTTP/1.1 200 "));
+    assert!(read_remaining_text(client).starts_with("HTTP/1.1 200 "));
 }
 
 #[track_caller]
@@ -82,11 +82,11 @@ fn read_until(client: &mut Client, text: &str) {
 #[ignore = "needs openssl"]
 fn both_versions_negotiate_alpn_resume_and_end_with_close_notify() {
     let relay = start(&[]);
-    assert!(relay.boot_line().starts_with("aep-relay on https://127.0.0.1:"));
+    assert!(relay.startup_message().starts_with("aep-relay on https://127.0.0.1:"));
     for version in [&TLS12, &TLS13] {
-        let config = Certificate::client(version);
+        let config = Certificate::client_config(version);
         for kind in [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed] {
-            let mut client = client(relay.address(), config.clone());
+            let mut client = tls_client(relay.address(), config.clone());
             expect_health(&mut client);
             assert_eq!(client.conn.handshake_kind(), Some(kind));
             if kind == HandshakeKind::Full {
@@ -103,10 +103,10 @@ fn both_versions_negotiate_alpn_resume_and_end_with_close_notify() {
 #[ignore = "needs openssl"]
 fn plain_http_is_refused_with_the_reason_and_publishes_nothing() {
     let relay = start(&[]);
-    let mut plain = socket(relay.address());
+    let mut plain = connect_tcp(relay.address());
     let post = request("POST", "/events", &[("Content-Type", "application/json")], event("s", 1).build().as_bytes());
     plain.write_all(&post).unwrap();
-    let response = rest(&plain);
+    let response = read_remaining_text(&plain);
     assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("use https://"), "{response}");
     plain.write_all(&post).unwrap();
     drop(plain);
@@ -118,10 +118,10 @@ fn plain_http_is_refused_with_the_reason_and_publishes_nothing() {
 #[ignore = "needs openssl"]
 fn an_unfinished_handshake_times_out_and_a_finished_one_does_not() {
     let relay = start(&[("AEP_HEAD_TIME", "1")]);
-    let mut finished = established(&relay);
+    let mut finished = connect_with_handshake(&relay);
     let stalled = [0, 1, 2].map(|halves| {
-        let mut client = client(relay.address(), Certificate::client(&TLS13));
-        let hello = records(&mut client);
+        let mut client = tls_client(relay.address(), Certificate::client_config(&TLS13));
+        let hello = take_outgoing_records(&mut client);
         client.sock.write_all(&hello[..hello.len() * halves / 2]).unwrap();
         client.sock
     });
@@ -137,7 +137,8 @@ fn an_unfinished_handshake_times_out_and_a_finished_one_does_not() {
 fn a_backlog_of_handshakes_is_spread_over_many_iterations() {
     const HANDSHAKES: usize = 400;
     let relay = start(&[("AEP_CORES", "1")]);
-    let mut newcomers: Vec<_> = (0..HANDSHAKES).map(|_| client(relay.address(), Certificate::client(&TLS13))).collect();
+    let mut newcomers: Vec<_> =
+        (0..HANDSHAKES).map(|_| tls_client(relay.address(), Certificate::client_config(&TLS13))).collect();
     let turns_before = relay.metric("turns", "");
     relay.signal("STOP");
     for newcomer in &mut newcomers {
@@ -145,7 +146,7 @@ fn a_backlog_of_handshakes_is_spread_over_many_iterations() {
     }
     relay.signal("CONT");
     for newcomer in &newcomers {
-        assert_eq!(uninterrupted(|| newcomer.sock.peek(&mut [0])).unwrap(), 1);
+        assert_eq!(retry_on_interrupt(|| newcomer.sock.peek(&mut [0])).unwrap(), 1);
     }
     let turns = relay.metric("turns", "") - turns_before;
     assert!(turns >= 20, "{HANDSHAKES} handshakes took only {turns} iterations");
@@ -163,12 +164,12 @@ fn the_memory_budget_includes_handshakes() {
 fn records_and_handshake_messages_may_be_split_anywhere() {
     let relay = start(&[]);
     for version in [&TLS12, &TLS13] {
-        let mut config = Arc::unwrap_or_clone(Certificate::client(version));
+        let mut config = Arc::unwrap_or_clone(Certificate::client_config(version));
         config.max_fragment_size = Some(32);
-        let mut client = client(relay.address(), Arc::new(config));
+        let mut client = tls_client(relay.address(), Arc::new(config));
         client.conn.writer().write_all(HEALTH).unwrap();
         loop {
-            for piece in records(&mut client).chunks(3) {
+            for piece in take_outgoing_records(&mut client).chunks(3) {
                 client.sock.write_all(piece).unwrap();
                 // Lets the relay read most pieces separately.
                 std::thread::sleep(std::time::Duration::from_millis(1));
@@ -176,10 +177,10 @@ fn records_and_handshake_messages_may_be_split_anywhere() {
             if !client.conn.is_handshaking() {
                 break;
             }
-            assert_ne!(uninterrupted(|| client.conn.read_tls(&mut client.sock)).unwrap(), 0);
+            assert_ne!(retry_on_interrupt(|| client.conn.read_tls(&mut client.sock)).unwrap(), 0);
             client.conn.process_new_packets().unwrap();
         }
-        assert!(rest(client).starts_with("HTTP/1.1 200 "));
+        assert!(read_remaining_text(client).starts_with("HTTP/1.1 200 "));
     }
 }
 
@@ -187,11 +188,11 @@ fn records_and_handshake_messages_may_be_split_anywhere() {
 #[ignore = "needs openssl"]
 fn events_flow_while_a_key_update_has_arrived_in_part_and_after_it() {
     let relay = start(&[]);
-    let mut client = established(&relay);
+    let mut client = connect_with_handshake(&relay);
     client.write_all(&request("GET", "/stream", &[], b"")).unwrap();
     read_until(&mut client, ": open");
     client.conn.refresh_traffic_keys().unwrap();
-    for (seq, piece) in (1..).zip(records(&mut client).chunks(10)) {
+    for (seq, piece) in (1..).zip(take_outgoing_records(&mut client).chunks(10)) {
         client.sock.write_all(piece).unwrap();
         let event = event("s", seq).build();
         relay.publish(&[&event]);
@@ -203,19 +204,19 @@ fn events_flow_while_a_key_update_has_arrived_in_part_and_after_it() {
 #[ignore = "needs openssl"]
 fn a_request_that_arrives_with_close_notify_is_answered_and_then_closed() {
     let relay = start(&[]);
-    let mut client = established(&relay);
+    let mut client = connect_with_handshake(&relay);
     client.conn.writer().write_all(&request("GET", "/healthz", &[], b"")).unwrap();
     client.conn.send_close_notify();
-    assert!(rest(client).starts_with("HTTP/1.1 200 "));
+    assert!(read_remaining_text(client).starts_with("HTTP/1.1 200 "));
 }
 
 #[test]
 #[ignore = "needs openssl"]
-fn a_mass_disconnect_closes_every_socket_cleanly_and_frees_its_place() {
+fn mass_disconnect_closes_every_socket_cleanly_and_frees_its_slot() {
     const CLIENTS: usize = 200;
     let relay = start(&[("AEP_CORES", "1"), ("AEP_MAX_CONNECTIONS", &CLIENTS.to_string())]);
     let connect = |_| {
-        let mut client = established(&relay);
+        let mut client = connect_with_handshake(&relay);
         client.write_all(&request("GET", "/healthz", &[], b"")).unwrap();
         read_until(&mut client, "HTTP/1.1 200 ");
         client
@@ -227,7 +228,7 @@ fn a_mass_disconnect_closes_every_socket_cleanly_and_frees_its_place() {
         clients.iter().for_each(|client| client.sock.shutdown(Shutdown::Write).unwrap());
         relay.signal("CONT");
         for client in clients {
-            assert!(rest(client).trim_end().ends_with('}'));
+            assert!(read_remaining_text(client).trim_end().ends_with('}'));
         }
     }
 }
@@ -236,9 +237,9 @@ fn a_mass_disconnect_closes_every_socket_cleanly_and_frees_its_place() {
 #[ignore = "needs openssl"]
 fn damaged_input_ends_only_its_own_connection() {
     let relay = start(&[]);
-    let mut damaged = established(&relay);
+    let mut damaged = connect_with_handshake(&relay);
     damaged.conn.writer().write_all(HEALTH).unwrap();
-    let mut record = records(&mut damaged);
+    let mut record = take_outgoing_records(&mut damaged);
     record[10] ^= 1;
     damaged.sock.write_all(&record).unwrap();
     assert!(damaged.read(&mut [0]).unwrap_err().to_string().contains("BadRecordMac"));
@@ -247,18 +248,18 @@ fn damaged_input_ends_only_its_own_connection() {
         let end = socket.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
         assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "{end:?}");
     };
-    let mut config = Arc::unwrap_or_clone(Certificate::client(&TLS13));
+    let mut config = Arc::unwrap_or_clone(Certificate::client_config(&TLS13));
     config.max_fragment_size = Some(64);
-    let hello = records(&mut client(relay.address(), Arc::new(config)));
+    let hello = take_outgoing_records(&mut tls_client(relay.address(), Arc::new(config)));
     for at in 0..hello.len() {
-        let (mut socket, mut input) = (socket(relay.address()), hello.repeat(2));
+        let (mut socket, mut input) = (connect_tcp(relay.address()), hello.repeat(2));
         input[at] ^= 0x81;
         socket.write_all(&input).unwrap();
         let _already_reset = socket.shutdown(Shutdown::Write);
         expect_end(socket);
     }
     // Two full records of a hello that announces 60,000 bytes.
-    let mut oversized = socket(relay.address());
+    let mut oversized = connect_tcp(relay.address());
     let _refused_early = oversized.write_all(&[&[22, 3, 1, 64, 0, 1, 0, 234, 96][..], &[0; 16380]].concat().repeat(2));
     expect_end(oversized);
     assert_eq!(relay.metric("endings", "timeout"), 0);
@@ -271,17 +272,17 @@ fn a_client_over_the_connection_limit_gets_its_refusal_over_tls() {
     let relay = start(&[("AEP_MAX_CONNECTIONS", "1")]);
     let _only = Sse::open(&relay, "/stream");
     assert_eq!(relay.get("/stream").status, 503);
-    assert_eq!(rest(socket(relay.address())), "", "nothing is sent before a handshake");
+    assert_eq!(read_remaining_text(connect_tcp(relay.address())), "", "nothing is sent before a handshake");
 }
 
 #[test]
 #[ignore = "needs openssl"]
 fn a_relay_that_is_out_of_descriptors_still_answers_over_tls() {
     let relay = Relay::start(|options| {
-        options.tls(Certificate::shared()).descriptors(40).env("AEP_CORES", 1);
+        options.tls(Certificate::shared()).descriptor_limit(40).env("AEP_CORES", 1);
         options.env("AEP_MAX_CONNECTIONS", 10_000).env("AEP_HEAD_TIME", 600);
     });
-    let _crowd: Vec<TcpStream> = (0..60).map(|_| socket(relay.address())).collect();
+    let _crowd: Vec<TcpStream> = (0..60).map(|_| connect_tcp(relay.address())).collect();
     wait_until("the descriptors run out", || relay.stderr().contains("out of file descriptors"));
     assert_eq!(relay.get("/healthz").status, 200);
     assert_eq!(relay.get("/stream").status, 503);
@@ -293,8 +294,8 @@ fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
     let [files, expired, renewed] = [2, 0, 20].map(|days| Certificate::issue(Certificate::P256, days));
     let (relay, first) = (start_with(&files, &[]), files.der());
     let mut consumer = Sse::open(&relay, "/stream");
-    let returning = Certificate::client(&TLS13);
-    expect_health(&mut client(relay.address(), returning.clone()));
+    let returning = Certificate::client_config(&TLS13);
+    expect_health(&mut tls_client(relay.address(), returning.clone()));
     for (cert, key, logged, served, days) in [
         (&renewed, &expired, "does not match the key", &first, 2),
         (&expired, &expired, "expired at", &first, 2),
@@ -304,14 +305,14 @@ fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
         fs::copy(&key.key, &files.key).unwrap();
         relay.signal("HUP");
         wait_until(logged, || relay.stderr().contains(logged));
-        assert_eq!(&established(&relay).conn.peer_certificates().unwrap()[0], served);
+        assert_eq!(&connect_with_handshake(&relay).conn.peer_certificates().unwrap()[0], served);
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
         assert_eq!((relay.metric("tls_certificate_expiry_seconds", "") - now).div_ceil(86_400), days);
     }
     let events = [event("s", 1).build()];
     relay.publish(&events);
     consumer.expect(&events);
-    let mut client = client(relay.address(), returning);
+    let mut client = tls_client(relay.address(), returning);
     expect_health(&mut client);
     assert_eq!(client.conn.handshake_kind(), Some(HandshakeKind::Resumed));
 }
@@ -325,11 +326,11 @@ fn usual_key_types_and_file_layouts_are_accepted() {
         ("ed25519", "pkey -text"),
     ] {
         let issued = Certificate::issue(key_type, 2);
-        let [cert, ca] = [&issued.cert, &Certificate::ca()].map(|path| fs::read_to_string(path).unwrap());
-        let bundle = format!("\u{feff}{}\n{cert}\n# issuer\n{}", issued.with_key(form), ca.trim_end());
+        let [cert, ca] = [&issued.cert, &Certificate::ca_path()].map(|path| fs::read_to_string(path).unwrap());
+        let bundle = format!("\u{feff}{}\n{cert}\n# issuer\n{}", issued.run_openssl_on_key(form), ca.trim_end());
         fs::write(&issued.cert, bundle.replace('\n', "\r\n")).unwrap();
         let relay = start_with(&Certificate { key: issued.cert.clone(), ..issued }, &[]);
-        assert_eq!(established(&relay).conn.peer_certificates().unwrap().len(), 2, "{key_type}");
+        assert_eq!(connect_with_handshake(&relay).conn.peer_certificates().unwrap().len(), 2, "{key_type}");
     }
 }
 
@@ -337,7 +338,7 @@ fn usual_key_types_and_file_layouts_are_accepted() {
 #[ignore = "needs openssl"]
 fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
     let (good, bad) = (Certificate::shared(), Certificate::issue(Certificate::P256, 2));
-    fs::write(&bad.key, good.with_key("pkey -aes128 -passout pass:secret")).unwrap();
+    fs::write(&bad.key, good.run_openssl_on_key("pkey -aes128 -passout pass:secret")).unwrap();
     fs::write(&bad.cert, &fs::read(&good.cert).unwrap()[..200]).unwrap();
     let [cert, key, cut, encrypted] = [&good.cert, &good.key, &bad.cert, &bad.key].map(|path| path.to_str().unwrap());
     let key_text = fs::read_to_string(key).unwrap();
@@ -363,7 +364,7 @@ fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
 #[test]
 #[ignore = "needs openssl"]
 fn commands_and_the_admin_listener_work_with_a_private_ca() {
-    let (ca, data) = (Certificate::ca(), Certificate::ca().with_file_name("data"));
+    let (ca, data) = (Certificate::ca_path(), Certificate::ca_path().with_file_name("data"));
     let (ca, data) = (ca.to_str().unwrap(), data.to_str().unwrap());
     let settings = [("AEP_ADMIN", "0"), ("AEP_ADMIN_TLS", "on"), ("AEP_SESSIONS", "on"), ("AEP_DATA_DIR", data)];
     let relay = start_with(Certificate::shared(), &[&settings[..], &[("AEP_TOKEN", "sesame")]].concat());
@@ -380,7 +381,7 @@ fn commands_and_the_admin_listener_work_with_a_private_ca() {
     let dead_letters = run(&["dlq", "list", "--data-dir", data]);
     assert!(dead_letters.status.success(), "{dead_letters:?}");
 
-    let mut viewer = client(admin, Certificate::client(&TLS13));
+    let mut viewer = tls_client(admin, Certificate::client_config(&TLS13));
     viewer.write_all(b"GET /tail HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     // The second comment confirms the subscription.
     read_until(&mut viewer, ": open");

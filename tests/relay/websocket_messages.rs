@@ -11,8 +11,8 @@ fn hello(members: &str) -> String {
 #[track_caller]
 fn expect_refused(relay: &Relay, first: &str, code: &str) -> Value {
     let mut socket = Ws::connect(relay);
-    socket.text(first);
-    let error = socket.json();
+    socket.send_text(first);
+    let error = socket.read_json();
     assert_eq!((&error["type"], &error["code"]), (&json!("error"), &json!(code)), "{first}: {error}");
     assert!(error["detail"].is_string(), "{error}");
     socket.expect_close(1008);
@@ -22,8 +22,8 @@ fn expect_refused(relay: &Relay, first: &str, code: &str) -> Value {
 // ── hello ──
 
 #[test]
-fn the_hello_is_answered_with_what_discovery_says() {
-    let relay = Relay::plain();
+fn hello_response_matches_the_discovery_document() {
+    let relay = Relay::start_default();
     let discovery = relay.get("/events").json();
     let mut instances = Vec::new();
     for first in [
@@ -41,8 +41,8 @@ fn the_hello_is_answered_with_what_discovery_says() {
         format!(" {} ", hello("\n\"versions\" : [ \"0.1\" ] , \"role\" : \"consumer\"")),
     ] {
         let mut socket = Ws::connect(&relay);
-        socket.text(&first);
-        let answer = socket.json();
+        socket.send_text(&first);
+        let answer = socket.read_json();
         let instance = answer["identity"]["instance"].as_str().expect("an instance").to_owned();
         assert_eq!(
             answer,
@@ -54,14 +54,14 @@ fn the_hello_is_answered_with_what_discovery_says() {
             "{first}"
         );
         instances.push(instance);
-        socket.sync();
+        socket.sync_with_ping();
     }
     assert!(instances.iter().all(|instance| *instance == instances[0] && !instance.is_empty()), "{instances:?}");
 }
 
 #[test]
-fn another_first_message_is_refused() {
-    let relay = Relay::plain();
+fn first_message_other_than_hello_is_rejected() {
+    let relay = Relay::start_default();
     for first in [
         event("s", 1).build().as_str(),
         r#"{"type":"subscribe","id":"s"}"#,
@@ -77,12 +77,12 @@ fn another_first_message_is_refused() {
     ] {
         expect_refused(&relay, first, "hello-required");
     }
-    assert_eq!(relay.count("sessions"), 0);
+    assert_eq!(relay.health_count("sessions"), 0);
 }
 
 #[test]
-fn a_hello_needs_a_common_version_first() {
-    let relay = Relay::plain();
+fn hello_without_a_common_version_is_rejected_before_other_checks() {
+    let relay = Relay::start_default();
     for versions in [r#"["0.2"]"#, "[]", r#"["1.0","0.10",""]"#, r#"["0.1 "]"#] {
         let error =
             expect_refused(&relay, &hello(&format!(r#""versions":{versions},"role":"nobody""#)), "version-unsupported");
@@ -100,7 +100,7 @@ fn a_hello_needs_a_common_version_first() {
 
 #[test]
 fn hello_is_accepted_without_a_known_role_or_an_agent() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for members in [
         r#""role":"observer""#,
         r#""role":"Consumer""#,
@@ -115,39 +115,39 @@ fn hello_is_accepted_without_a_known_role_or_an_agent() {
         r#""role":"emitter","identity":"coder""#,
     ] {
         let mut socket = Ws::connect(&relay);
-        socket.text(hello(&format!(r#""versions":["0.1"],{members}"#)));
-        assert_eq!(socket.json()["type"], "hello");
+        socket.send_text(hello(&format!(r#""versions":["0.1"],{members}"#)));
+        assert_eq!(socket.read_json()["type"], "hello");
     }
 }
 
 #[test]
 fn an_oversize_hello_is_refused() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let padded = |length: usize| {
         let bare = hello(r#""versions":["0.1"],"role":"consumer","capabilities":"""#);
         bare.replace(r#""""#, &format!(r#""{}""#, "x".repeat(length - bare.len())))
     };
     let mut socket = Ws::connect(&relay);
-    socket.text(padded(64 * 1024));
-    assert_eq!(socket.json()["type"], "hello");
+    socket.send_text(padded(64 * 1024));
+    assert_eq!(socket.read_json()["type"], "hello");
     expect_refused(&relay, &padded(64 * 1024 + 1), "invalid-hello");
 }
 
 #[test]
-fn no_hello_in_time_is_refused() {
+fn connection_without_a_timely_hello_is_rejected() {
     let relay = Relay::start(|options| {
         options.env("AEP_HELLO_TIME", 1);
     });
     let mut silent = Ws::connect(&relay);
     let mut slow = Ws::connect(&relay);
-    slow.frame(false, opcode::TEXT, b"{");
-    slow.frame(true, opcode::PING, b"");
+    slow.send_frame(false, opcode::TEXT, b"{");
+    slow.send_frame(true, opcode::PING, b"");
     assert_eq!(slow.recv().opcode, opcode::PONG, "a ping is answered, and buys no time");
     for socket in [&mut silent, &mut slow] {
         socket.expect_error("hello-required");
         socket.expect_close(1008);
     }
-    let mut in_time = Ws::hello(&relay, "consumer", "watcher");
+    let mut in_time = Ws::connect_as(&relay, "consumer", "watcher");
     in_time.subscribe("s", "");
     let mut later = Sse::open(&relay, "/stream");
     silent = Ws::connect(&relay);
@@ -159,18 +159,18 @@ fn no_hello_in_time_is_refused() {
 }
 
 #[test]
-fn a_client_need_not_wait_for_any_answer() {
+fn client_may_pipeline_messages_without_waiting_for_responses() {
     // On one core an answer may be there before its question has been put; on several it travels.
     for cores in [1, 2, 4] {
         let relay = Relay::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        pipeline(&relay);
+        check_pipelined_messages(&relay);
     }
 }
 
 #[track_caller]
-fn pipeline(relay: &Relay) {
+fn check_pipelined_messages(relay: &Relay) {
     let sent = event("s", 1).build();
     let mut bytes = upgrade_request(relay, &[]);
     for text in [
@@ -189,56 +189,56 @@ fn pipeline(relay: &Relay) {
     let mut http = Http::connect(relay);
     http.send(bytes);
     let mut socket = Ws::accept(http);
-    let types: Vec<String> = (0..8).map(|_| socket.json()["type"].as_str().unwrap().to_owned()).collect();
+    let types: Vec<String> = (0..8).map(|_| socket.read_json()["type"].as_str().unwrap().to_owned()).collect();
     assert_eq!(types, ["hello", "subscribed", "subscribed", "error", "pong", "unsubscribed", "roster", "pong"]);
 }
 
 // ── events ──
 
 #[test]
-fn events_travel_byte_for_byte_between_the_bindings() {
-    let relay = Relay::plain();
+fn events_pass_byte_for_byte_between_http_and_websocket() {
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
-    let mut socket = Ws::hello(&relay, "both", "coder");
+    let mut socket = Ws::connect_as(&relay, "both", "coder");
     socket.subscribe("s", "");
     for sent in [
         event("s", 1).data(r#"{"n":[1e400,-0,9223372036854775808],"t":"\ud800\u0000\/"}"#).build(),
-        event("a\nb", 2).join(" : ", " , "),
+        event("a\nb", 2).build_with_separators(" : ", " , "),
         agent_event("agent.idle").build(),
-        unplaced("attention.routed", "s").build(),
+        event_without_seq("attention.routed", "s").build(),
         event("s", 3).data(&format!(r#"{{"p":"{}"}}"#, "é".repeat(40_000))).build(),
     ] {
-        socket.text(&sent);
-        assert_eq!(socket.message(), sent, "a connection's own events come back to it");
-        assert_eq!(stream.event(), sent);
+        socket.send_text(&sent);
+        assert_eq!(socket.read_text(), sent, "a connection's own events come back to it");
+        assert_eq!(stream.next_event(), sent);
         relay.publish(&[&sent]);
-        assert_eq!(socket.message(), sent);
-        assert_eq!(stream.event(), sent);
+        assert_eq!(socket.read_text(), sent);
+        assert_eq!(stream.next_event(), sent);
     }
     let broken = event("s", 9);
-    socket.text(format!("\n {}\r\n", broken.join(":\n", "\r\n,\t")));
-    assert_eq!(socket.message(), broken.build());
-    assert_eq!(stream.event(), broken.build());
-    let padded = event("s", 10).join(": ", ", ");
-    socket.text(format!("  {padded}\t"));
-    assert_eq!(socket.message(), padded);
+    socket.send_text(format!("\n {}\r\n", broken.build_with_separators(":\n", "\r\n,\t")));
+    assert_eq!(socket.read_text(), broken.build());
+    assert_eq!(stream.next_event(), broken.build());
+    let padded = event("s", 10).build_with_separators(": ", ", ");
+    socket.send_text(format!("  {padded}\t"));
+    assert_eq!(socket.read_text(), padded);
 }
 
 #[test]
 fn every_role_may_publish() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     for (role, seq) in [("consumer", 1), ("emitter", 2), ("both", 3)] {
         let sent = event("s", seq).build();
-        Ws::hello(&relay, role, "coder").text(&sent);
+        Ws::connect_as(&relay, role, "coder").send_text(&sent);
         stream.expect(&[&sent]);
     }
 }
 
 #[test]
 fn an_invalid_event_is_answered_and_the_connection_survives() {
-    let relay = Relay::strict();
-    let mut socket = Ws::hello(&relay, "both", "coder");
+    let relay = Relay::start_strict();
+    let mut socket = Ws::connect_as(&relay, "both", "coder");
     socket.subscribe("s", "");
     for invalid in [
         event("s", 1).id("x1").field("seq", "-1"),
@@ -249,17 +249,17 @@ fn an_invalid_event_is_answered_and_the_connection_survives() {
         event("s", 1).id("x1").field("data", "null"),
         command("control.cancel", "s").id("x1").field("seq", "1"),
     ] {
-        socket.text(invalid.build());
+        socket.send_text(invalid.build());
         let error = socket.expect_error("invalid-event");
         assert_eq!(error["cause"], "x1", "{error}");
     }
     for invalid in [event("s", 1).without("id"), event("s", 1).field("id", "7"), event("s", 1).field("id", "\"\"")] {
-        socket.text(invalid.build());
+        socket.send_text(invalid.build());
         let error = socket.expect_error("invalid-event");
         assert_eq!(error.get("cause"), serde_json::from_str::<serde_json::Value>(&invalid.build()).unwrap().get("id"));
     }
     let repeated = event("s", 1).id("x1").build().replacen('{', r#"{"seq":2,"#, 1);
-    socket.text(repeated);
+    socket.send_text(repeated);
     assert_eq!(socket.expect_error("invalid-event")["cause"], "x1");
     for text in [
         "",
@@ -275,21 +275,21 @@ fn an_invalid_event_is_answered_and_the_connection_survives() {
         "{'a':1}",
         "\0",
     ] {
-        socket.text(text);
+        socket.send_text(text);
         socket.expect_error("invalid-json");
     }
     for deep in ["[".repeat(100_000), format!("{{\"type\":\"tool.x\",\"data\":{}", "{\"x\":".repeat(100_000))] {
-        socket.text(deep);
+        socket.send_text(deep);
         socket.expect_error("invalid-json");
     }
-    socket.sync();
-    assert_eq!(relay.count("sessions"), 0);
+    socket.sync_with_ping();
+    assert_eq!(relay.health_count("sessions"), 0);
 }
 
 #[test]
 fn unknown_frames_are_ignored() {
-    let relay = Relay::plain();
-    let mut socket = Ws::hello(&relay, "both", "coder");
+    let relay = Relay::start_default();
+    let mut socket = Ws::connect_as(&relay, "both", "coder");
     for ignored in [
         r#"{"type":"unknown"}"#,
         r#"{"type":"unknown-too","id":"x"}"#,
@@ -309,20 +309,20 @@ fn unknown_frames_are_ignored() {
         r#"{"type":"dropped","count":1}"#,
         r#"{"type":"PING","t":1}"#,
     ] {
-        socket.text(ignored);
-        socket.sync();
+        socket.send_text(ignored);
+        socket.sync_with_ping();
     }
 }
 
 #[test]
-fn a_ping_brings_back_whatever_it_carried() {
-    let relay = Relay::plain();
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+fn pong_echoes_any_ping_payload() {
+    let relay = Relay::start_default();
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     for t in
         ["1", "\"text \\u00e9\"", "null", "{\"a\":[1,2,{}]}", "12345678901234567890", "1.50", "true", "\"\\ud800\""]
     {
-        socket.text(format!(r#"{{"type":"ping","t":{t}}}"#));
-        assert_eq!(socket.message(), format!(r#"{{"type":"pong","t":{t}}}"#));
+        socket.send_text(format!(r#"{{"type":"ping","t":{t}}}"#));
+        assert_eq!(socket.read_text(), format!(r#"{{"type":"pong","t":{t}}}"#));
     }
 }
 
@@ -333,7 +333,7 @@ fn every_subscribe_gets_exactly_one_answer() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SUBSCRIPTIONS", 3).env("AEP_MAX_FROM", 2);
     });
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     socket.subscribe("a", r#""filter":{"session":"a"},"from":"all","capture":"full","unknown":[1]"#);
     socket.subscribe("b ü \\\"", r#""filter":{"session":"b"},"from":[]"#);
     let three = r#"[{"session":"a","seq":1},{"session":"b","seq":1},{"session":"c","seq":1}]"#;
@@ -348,7 +348,7 @@ fn every_subscribe_gets_exactly_one_answer() {
         (&format!(r#""id":"c","from":{three}"#), Some("c"), "limit-exceeded"),
         (r#""filter":[]"#, None, "invalid-filter"),
     ] {
-        socket.text(format!(r#"{{"type":"subscribe",{members}}}"#));
+        socket.send_text(format!(r#"{{"type":"subscribe",{members}}}"#));
         let error = socket.expect_error(code);
         if let Some(id) = id {
             assert_eq!(error["id"], id, "{members}");
@@ -358,14 +358,14 @@ fn every_subscribe_gets_exactly_one_answer() {
         }
     }
     socket.subscribe("c", "");
-    socket.text(r#"{"type":"subscribe","id":"d"}"#);
+    socket.send_text(r#"{"type":"subscribe","id":"d"}"#);
     let error = socket.expect_error("limit-exceeded");
     assert_eq!(error["id"], "d");
     assert!(error["detail"].as_str().unwrap().contains("AEP_MAX_SUBSCRIPTIONS"), "{error}");
-    assert_eq!(relay.count("subscribers"), 3);
+    assert_eq!(relay.health_count("subscribers"), 3);
     for id in ["c", "c", "never"] {
-        socket.text(json!({"type": "unsubscribe", "id": id}).to_string());
-        assert_eq!(socket.json(), json!({"type": "unsubscribed", "id": id}));
+        socket.send_text(json!({"type": "unsubscribe", "id": id}).to_string());
+        assert_eq!(socket.read_json(), json!({"type": "unsubscribed", "id": id}));
     }
     socket.subscribe("c", r#""filter":{"session":"c"}"#);
     let sent = ["a", "b", "c"].map(|session| event(session, 1).build());
@@ -377,39 +377,39 @@ fn every_subscribe_gets_exactly_one_answer() {
 
 #[test]
 fn emitter_can_subscribe() {
-    let relay = Relay::plain();
-    let mut socket = Ws::hello(&relay, "emitter", "coder");
+    let relay = Relay::start_default();
+    let mut socket = Ws::connect_as(&relay, "emitter", "coder");
     socket.subscribe("s", "");
     let sent = event("s", 1).build();
-    socket.text(&sent);
+    socket.send_text(&sent);
     socket.expect(&[sent]);
 }
 
 #[test]
-fn replay_comes_behind_subscribed_and_before_live() {
+fn replay_comes_after_subscribed_and_before_live_events() {
     let relay = Relay::start(|options| {
         options.env("AEP_BUFFER", 3);
     });
     let mut events: Vec<String> = (1..=5).map(|seq| event("s", seq).build()).collect();
     relay.publish(&events);
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     socket.subscribe("gap", r#""from":[{"session":"s","epoch":0,"seq":1}]"#);
     assert_eq!(
-        socket.json(),
+        socket.read_json(),
         json!({"type": "replay-exhausted", "sub": "gap", "session": "s", "earliest": {"epoch": 0, "seq": 3}})
     );
     socket.expect(&events[2..]);
-    socket.sync();
+    socket.sync_with_ping();
 
-    let mut other = Ws::hello(&relay, "consumer", "watcher");
+    let mut other = Ws::connect_as(&relay, "consumer", "watcher");
     other.subscribe("no-gap", r#""from":[{"session":"s","seq":2}]"#);
     other.expect(&events[2..]);
-    let mut all = Ws::hello(&relay, "consumer", "watcher");
+    let mut all = Ws::connect_as(&relay, "consumer", "watcher");
     all.subscribe("all", r#""from":"all""#);
     all.expect(&events[2..]);
-    let mut none = Ws::hello(&relay, "consumer", "watcher");
+    let mut none = Ws::connect_as(&relay, "consumer", "watcher");
     none.subscribe("live", r#""from":[]"#);
-    none.sync();
+    none.sync_with_ping();
 
     events.push(event("s", 6).build());
     relay.publish(&events[5..]);
@@ -419,22 +419,22 @@ fn replay_comes_behind_subscribed_and_before_live() {
 }
 
 #[test]
-fn an_unsubscribed_filter_is_silent() {
-    let relay = Relay::plain();
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+fn unsubscribe_stops_delivery() {
+    let relay = Relay::start_default();
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     socket.subscribe("a", r#""filter":{"agent":"one"}"#);
     socket.subscribe("b", r#""filter":{"agent":"two"}"#);
-    socket.text(r#"{"type":"unsubscribe","id":"a"}"#);
-    assert_eq!(socket.json(), json!({"type": "unsubscribed", "id": "a"}));
+    socket.send_text(r#"{"type":"unsubscribe","id":"a"}"#);
+    assert_eq!(socket.read_json(), json!({"type": "unsubscribed", "id": "a"}));
     let sent = [event("s", 1).agent("one").build(), event("s", 2).agent("two").build()];
     relay.publish(&sent);
     socket.expect(&sent[1..]);
-    socket.sync();
+    socket.sync_with_ping();
 }
 
 #[test]
 fn an_event_for_several_subscriptions_comes_once_at_the_highest_ceiling() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let full = event("s", 1).kind("run.started").capture("full").data(r#"{"prompt":"x","k":1}"#);
     let metadata = full.clone().capture("metadata").data(r#"{"k":1}"#).build();
     let none = full.clone().capture("none").without("data").build();
@@ -445,7 +445,7 @@ fn an_event_for_several_subscriptions_comes_once_at_the_highest_ceiling() {
         (&["none", "redacted", "metadata"], &metadata),
         (&["metadata", "full", "none"], &full.build()),
     ] {
-        let mut socket = Ws::hello(&relay, "consumer", "watcher");
+        let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
         for (index, ceiling) in ceilings.iter().enumerate() {
             socket.subscribe(&index.to_string(), &format!(r#""filter":{{"session":"s"}},"capture":"{ceiling}""#));
         }
@@ -455,23 +455,23 @@ fn an_event_for_several_subscriptions_comes_once_at_the_highest_ceiling() {
             if ceilings == ["none"] { marker.replace('}', r#","capture":"none"}"#) } else { marker.clone() };
         relay.publish(&[&full.build(), &marker]);
         socket.expect(&[expected, &lowest_marker]);
-        socket.sync();
+        socket.sync_with_ping();
     }
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     socket.subscribe("low", r#""capture":"none""#);
     socket.subscribe("open", r#""filter":{"agent":"coder"}"#);
     relay.publish(&[full.build()]);
     socket.expect(&[full.build()]);
-    socket.sync();
+    socket.sync_with_ping();
 }
 
 #[test]
-fn what_another_subscription_delivered_is_not_replayed_again() {
-    let relay = Relay::plain();
+fn events_delivered_by_another_subscription_are_not_replayed() {
+    let relay = Relay::start_default();
     let events: Vec<String> =
         (1..=6).map(|seq| event("s", seq).agent(if seq % 2 == 0 { "even" } else { "odd" }).build()).collect();
     relay.publish(&events[..4]);
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     socket.subscribe("even", r#""filter":{"agent":"even"},"from":"all""#);
     socket.expect(&[&events[1], &events[3]]);
     socket.subscribe("all", r#""from":"all""#);
@@ -479,15 +479,15 @@ fn what_another_subscription_delivered_is_not_replayed_again() {
     socket.subscribe("again", r#""from":[{"session":"s","seq":0}]"#);
     relay.publish(&events[4..]);
     socket.expect(&events[4..]);
-    socket.sync();
+    socket.sync_with_ping();
 }
 
 #[test]
-fn subscriptions_asked_for_at_once_share_one_replay() {
-    let relay = Relay::plain();
+fn subscriptions_sent_together_share_one_replay() {
+    let relay = Relay::start_default();
     let events: Vec<String> = (1..=300).map(|seq| event("s", seq).build()).collect();
     relay.publish(&events);
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     let asked: Vec<u8> = (0..20)
         .flat_map(|n| {
             let text = format!(r#"{{"type":"subscribe","id":"{n}","from":"all"}}"#);
@@ -497,28 +497,28 @@ fn subscriptions_asked_for_at_once_share_one_replay() {
     socket.send(asked);
     let (mut answers, mut delivered) = (Vec::new(), Vec::new());
     while answers.len() < 20 || delivered.len() < events.len() {
-        let text = socket.message();
+        let text = socket.read_text();
         if text.starts_with(r#"{"type":"subscribed""#) { answers.push(text) } else { delivered.push(text) }
     }
     let expected: Vec<String> = (0..20).map(|n| format!(r#"{{"type":"subscribed","id":"{n}"}}"#)).collect();
     assert_eq!(answers, expected, "answered in order");
     assert_eq!(delivered, events, "each event once, in order");
-    socket.sync();
+    socket.sync_with_ping();
 }
 
 #[test]
-fn an_unsubscribe_ends_a_replay_under_way() {
-    let relay = Relay::plain();
+fn unsubscribe_ends_a_replay_in_progress() {
+    let relay = Relay::start_default();
     let padding = format!(r#"{{"p":"{}"}}"#, "x".repeat(10_000));
     let events: Vec<String> = (1..=1500).map(|seq| event("s", seq).data(&padding).build()).collect();
     relay.publish(&events);
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     socket.subscribe("s", r#""from":"all""#);
     socket.expect(&events[..1]);
-    socket.text(r#"{"type":"unsubscribe","id":"s"}"#);
+    socket.send_text(r#"{"type":"unsubscribe","id":"s"}"#);
     let mut delivered = 1;
     loop {
-        let text = socket.message();
+        let text = socket.read_text();
         if text == r#"{"type":"unsubscribed","id":"s"}"# {
             break;
         }
@@ -527,69 +527,69 @@ fn an_unsubscribe_ends_a_replay_under_way() {
     }
     let later = event("s", 9999).build();
     relay.publish(&[&later]);
-    socket.sync();
+    socket.sync_with_ping();
     socket.subscribe("s", r#""filter":{"id":"none"},"from":"all""#);
-    socket.sync();
+    socket.sync_with_ping();
 }
 
 #[test]
-fn a_close_behind_a_subscription_is_answered() {
-    let relay = Relay::plain();
+fn close_right_after_a_subscribe_is_answered() {
+    let relay = Relay::start_default();
     relay.publish(&(1..=500).map(|seq| event("s", seq).build()).collect::<Vec<_>>());
     for from in ["[]", "\"all\""] {
-        let mut socket = Ws::hello(&relay, "consumer", "watcher");
+        let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
         let subscribe = format!(r#"{{"type":"subscribe","id":"s","from":{from}}}"#);
         let close = frame_bytes(true, opcode::CLOSE, &1000_u16.to_be_bytes());
         socket.send([frame_bytes(true, opcode::TEXT, subscribe.as_bytes()), close].concat());
         while socket.recv().opcode != opcode::CLOSE {}
-        socket.expect_end();
+        socket.expect_clean_close();
     }
-    wait_until("the subscriptions are forgotten", || relay.count("subscribers") == 0);
+    wait_until("the subscriptions are forgotten", || relay.health_count("subscribers") == 0);
 }
 
 #[test]
 fn many_subscriptions_of_one_connection_are_allowed_up_to_the_limit() {
-    let relay = Relay::plain();
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+    let relay = Relay::start_default();
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     for first in (0..4096).step_by(256) {
         for n in first..first + 256 {
-            socket.text(format!(r#"{{"type":"subscribe","id":"{n}","filter":{{"session":"s{n}"}}}}"#));
+            socket.send_text(format!(r#"{{"type":"subscribe","id":"{n}","filter":{{"session":"s{n}"}}}}"#));
         }
         for n in first..first + 256 {
-            assert_eq!(socket.json()["id"], n.to_string());
+            assert_eq!(socket.read_json()["id"], n.to_string());
         }
     }
-    socket.text(r#"{"type":"subscribe","id":"more"}"#);
+    socket.send_text(r#"{"type":"subscribe","id":"more"}"#);
     assert_eq!(socket.expect_error("limit-exceeded")["id"], "more");
     let sent = event("s4095", 1).build();
     relay.publish(&[&sent]);
     socket.expect(&[&sent]);
     drop(socket);
-    wait_until("all of them are forgotten", || relay.count("subscribers") == 0);
+    wait_until("all of them are forgotten", || relay.health_count("subscribers") == 0);
 }
 
 #[test]
-fn a_subscription_is_known_by_its_name_among_few_and_among_many() {
-    let relay = Relay::plain();
-    let mut socket = Ws::hello(&relay, "consumer", "watcher");
+fn subscriptions_are_found_by_id_in_small_and_large_sets() {
+    let relay = Relay::start_default();
+    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
     let subscribe = |n: usize| format!(r#"{{"type":"subscribe","id":"{n}","filter":{{"session":"s{n}"}}}}"#);
     let unsubscribe = |n: usize| format!(r#"{{"type":"unsubscribe","id":"{n}"}}"#);
     for _round in 0..2 {
         for n in 0..20 {
-            socket.text(subscribe(n));
-            assert_eq!(socket.json()["type"], "subscribed");
+            socket.send_text(subscribe(n));
+            assert_eq!(socket.read_json()["type"], "subscribed");
             for known in [n / 2, n] {
-                socket.text(subscribe(known));
-                assert_eq!(socket.json(), json!({"type": "subscribed", "id": known.to_string()}));
+                socket.send_text(subscribe(known));
+                assert_eq!(socket.read_json(), json!({"type": "subscribed", "id": known.to_string()}));
             }
         }
         for n in (0..20).rev() {
-            socket.text(unsubscribe(n));
-            let answer = socket.json();
+            socket.send_text(unsubscribe(n));
+            let answer = socket.read_json();
             assert_eq!((&answer["type"], &answer["id"]), (&"unsubscribed".into(), &n.to_string().into()));
         }
     }
     relay.publish(&[&event("s3", 1).build()]);
-    socket.text(r#"{"type":"ping","t":1}"#);
-    assert_eq!(socket.json()["type"], "pong", "nothing is delivered to a name that was given up");
+    socket.send_text(r#"{"type":"ping","t":1}"#);
+    assert_eq!(socket.read_json()["type"], "pong", "nothing is delivered to a name that was given up");
 }

@@ -8,13 +8,13 @@ use crate::support::*;
 /// The longest delay, so that the tests can look at what has been written before it ends.
 const DELAY: Duration = Duration::from_secs(5);
 
-fn relay(configure: impl FnOnce(&mut Options)) -> Relay {
+fn start_relay(configure: impl FnOnce(&mut Options)) -> Relay {
     Relay::start(|options| configure(options.env("AEP_WRITE_DELAY", DELAY.as_secs()).env("AEP_CORES", 1)))
 }
 
 /// Returns whether the relay has written bytes that `consumer` has not read. The relay has one core, so it has flushed
 /// earlier events by the time it answers a further request.
-fn has_arrived(relay: &Relay, consumer: &Http) -> bool {
+fn has_unread_bytes(relay: &Relay, consumer: &Http) -> bool {
     relay.health();
     consumer.stream().set_nonblocking(true).unwrap();
     let has_arrived = consumer.stream().peek(&mut [0]).is_ok();
@@ -24,56 +24,60 @@ fn has_arrived(relay: &Relay, consumer: &Http) -> bool {
 
 /// Publishes `event`, and checks that the relay holds it back, unless the delay since `began` may be over.
 #[track_caller]
-fn publish_held(relay: &Relay, consumer: &Http, event: &str, began: Instant) {
+fn publish_and_expect_delayed(relay: &Relay, consumer: &Http, event: &str, began: Instant) {
     relay.publish(&[event]);
-    assert!(!has_arrived(relay, consumer) || began.elapsed() >= DELAY, "{event} was not delayed");
+    assert!(!has_unread_bytes(relay, consumer) || began.elapsed() >= DELAY, "{event} was not delayed");
 }
 
 #[test]
-fn urgent_events_commands_and_replies_take_held_events_along() {
-    let relay = relay(|options| {
+fn urgent_events_commands_and_replies_flush_delayed_events() {
+    let relay = start_relay(|options| {
         options.token("secret");
     });
-    let (mut stream, mut socket) = (Sse::open(&relay, "/stream"), Ws::consumer(&relay, "{}"));
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    let (mut stream, mut socket) = (Sse::open(&relay, "/stream"), Ws::connect_consumer(&relay, "{}"));
+    let mut agent =
+        Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
     let began = Instant::now();
     let first = event("s", 0).build();
-    agent.text(&first);
-    agent.sync();
-    assert!(has_arrived(&relay, &stream) && has_arrived(&relay, &socket), "the first event is written at once");
+    agent.send_text(&first);
+    agent.sync_with_ping();
+    assert!(
+        has_unread_bytes(&relay, &stream) && has_unread_bytes(&relay, &socket),
+        "the first event is written at once"
+    );
     stream.expect(&[&first]);
     socket.expect(&[&first]);
 
-    let mut operator = Ws::hello(&relay, "consumer", "operator");
+    let mut operator = Ws::connect_as(&relay, "consumer", "operator");
     for (seq, urgent) in [
         (1, event("s", 2).severity("warning")),
         (3, event("s", 4).kind("attention.requested")),
         (5, command("control.cancel", "s")),
     ] {
         let events = [event("s", seq).severity(if seq == 1 { "notice" } else { "info" }).build(), urgent.build()];
-        publish_held(&relay, &stream, &events[0], began);
-        assert!(!has_arrived(&relay, &socket) || began.elapsed() >= DELAY);
-        operator.text(&events[1]);
-        operator.sync();
+        publish_and_expect_delayed(&relay, &stream, &events[0], began);
+        assert!(!has_unread_bytes(&relay, &socket) || began.elapsed() >= DELAY);
+        operator.send_text(&events[1]);
+        operator.sync_with_ping();
         if seq == 5 {
             agent.expect(&events[1..]);
         }
-        assert!(has_arrived(&relay, &stream) && has_arrived(&relay, &socket), "{} was delayed", events[1]);
+        assert!(has_unread_bytes(&relay, &stream) && has_unread_bytes(&relay, &socket), "{} was delayed", events[1]);
         stream.expect(&events);
         socket.expect(&events);
     }
 
     let held = event("s", 6).build();
-    publish_held(&relay, &socket, &held, began);
-    socket.text(r#"{"type":"ping","t":1}"#);
+    publish_and_expect_delayed(&relay, &socket, &held, began);
+    socket.send_text(r#"{"type":"ping","t":1}"#);
     relay.health();
-    assert!(has_arrived(&relay, &socket));
+    assert!(has_unread_bytes(&relay, &socket));
     socket.expect(&[held.as_str(), r#"{"type":"pong","t":1}"#]);
 }
 
 #[test]
 fn held_events_arrive_in_few_writes_when_the_delay_ends() {
-    let relay = relay(|options| {
+    let relay = start_relay(|options| {
         options.env("AEP_WRITE_DELAY", "200ms");
     });
     let mut streams: Vec<Sse> = (0..20).map(|_| Sse::open(&relay, "/stream")).collect();
@@ -89,11 +93,11 @@ fn held_events_arrive_in_few_writes_when_the_delay_ends() {
 
 #[test]
 fn held_bytes_do_not_count_towards_the_queue_limit() {
-    let relay = relay(|options| {
+    let relay = start_relay(|options| {
         options.env("AEP_MAX_BODY", "100KiB").env("AEP_QUEUE_BYTES", "164KiB");
     });
     let mut stream = Sse::open(&relay, "/stream");
-    let padded = |seq, len| event("s", seq).text("pad", &"x".repeat(len)).build();
+    let padded = |seq, len| event("s", seq).string_field("pad", &"x".repeat(len)).build();
     let events = [padded(1, 0), padded(2, 8000), padded(3, 100_000)];
     events.iter().for_each(|event| relay.publish(&[event]));
     stream.expect(&events);
@@ -102,7 +106,7 @@ fn held_bytes_do_not_count_towards_the_queue_limit() {
 
 #[test]
 fn a_reload_changes_the_delay_and_a_shutdown_delivers_held_events() {
-    let file = crate::support::scratch("write-delay.toml");
+    let file = crate::support::scratch_path("write-delay.toml");
     std::fs::write(&file, "").unwrap();
     let mut relay = Relay::start(|options| {
         options.env("AEP_CONFIG", file.display()).env("AEP_CORES", 1);
@@ -121,9 +125,9 @@ fn a_reload_changes_the_delay_and_a_shutdown_delivers_held_events() {
         relay.publish(&pair[..1]);
         if round == 0 {
             stream.expect(&pair[..1]);
-            publish_held(&relay, &stream, &pair[1], began);
+            publish_and_expect_delayed(&relay, &stream, &pair[1], began);
             reload(&relay, 0, 2);
-            assert!(has_arrived(&relay, &stream));
+            assert!(has_unread_bytes(&relay, &stream));
             stream.expect(&pair[1..]);
         } else {
             relay.publish(&pair[1..]);
@@ -136,17 +140,17 @@ fn a_reload_changes_the_delay_and_a_shutdown_delivers_held_events() {
 }
 
 #[test]
-fn the_log_counts_readers_that_were_cut_during_the_drain() {
-    let mut relay = Relay::plain();
-    let _paused_stream = Sse::narrow(&relay, &[]);
-    let mut paused_socket = Ws::narrow(&relay, "consumer", "paused", "{}");
+fn log_counts_consumers_disconnected_during_the_drain() {
+    let mut relay = Relay::start_default();
+    let _paused_stream = Sse::open_with_small_buffer(&relay, &[]);
+    let mut paused_socket = Ws::connect_with_small_buffer(&relay, "consumer", "paused", "{}");
     paused_socket.subscribe("s", "");
     let _idle = Sse::subscribe(&relay, &[("filter", r#"{"session":"other"}"#)]);
     for seq in 1..=8 {
-        relay.publish(&[event("s", seq).text("pad", &"x".repeat(500_000)).build()]);
+        relay.publish(&[event("s", seq).string_field("pad", &"x".repeat(500_000)).build()]);
     }
     wait_until("both consumers' sockets are full", || relay.metric("lagging", "64KiB") == 2);
-    assert!(relay.term().success());
+    assert!(relay.terminate().success());
     wait_until("the last line is logged", || relay.stderr().contains("exiting"));
     let log = relay.stderr();
     assert!(

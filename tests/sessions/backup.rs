@@ -8,7 +8,7 @@ use std::slice::from_ref;
 use serde_json::json;
 
 use crate::client::{Server, Stream, nack, task};
-use crate::data_commands::{command, expect_refusal, printed};
+use crate::data_commands::{command, expect_failure, expect_success_output};
 use crate::support::wait_until;
 
 #[test]
@@ -17,21 +17,21 @@ fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
         options.env("AEP_DEVICES", "on");
     });
     let copy = server.directory().join("backups/today's copy");
-    printed(server.directory(), &["account", "add", "ada"]);
-    let token = printed(server.directory(), &["token", "issue", "ada"]);
-    let mut stream = Stream::first(&server, "worker");
+    expect_success_output(server.directory(), &["account", "add", "ada"]);
+    let token = expect_success_output(server.directory(), &["token", "issue", "ada"]);
+    let mut stream = Stream::open_first(&server, "worker");
     server.subscribe("worker", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
     let [failed, pending] = [task(), task()];
     for event in [&failed, &pending] {
-        server.accept("worker", from_ref(event));
-        stream.expect(from_ref(event));
+        server.post_expecting_accepted("worker", from_ref(event));
+        stream.expect_events(from_ref(event));
     }
-    server.accept("worker", &[nack(&failed, false)]);
-    let letters = printed(server.directory(), &["dlq", "list", "--json"]);
+    server.post_expecting_accepted("worker", &[nack(&failed, false)]);
+    let letters = expect_success_output(server.directory(), &["dlq", "list", "--json"]);
 
     let mut backup = command(server.directory(), &["backup"]).arg(&copy).spawn().unwrap();
     wait_until("the backup ends while tasks keep arriving", || {
-        server.accept("worker", &[task()]);
+        server.post_expecting_accepted("worker", &[task()]);
         backup.try_wait().unwrap().is_some()
     });
     let output = backup.wait_with_output().unwrap();
@@ -41,22 +41,26 @@ fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
         assert_eq!(fs::metadata(copy.join(name)).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
-    assert_eq!(printed(&copy, &["dlq", "list", "--json"]), letters);
+    assert_eq!(expect_success_output(&copy, &["dlq", "list", "--json"]), letters);
     let id = letters.split('"').find(|word| word.starts_with("dl_")).unwrap();
-    assert_eq!(printed(&copy, &["dlq", "show", id]), letters);
-    printed(&copy, &["dlq", "drop", id]);
-    assert_eq!(printed(&copy, &["dlq", "list", "--json"]), "");
-    assert_eq!(printed(server.directory(), &["dlq", "list", "--json"]), letters, "the original is untouched");
-    printed(&copy, &["account", "add", "grace"]);
-    printed(&copy, &["token", "issue", "grace"]);
-    printed(&copy, &["token", "revoke", token.lines().next().unwrap()]);
-    let key = printed(&copy, &["key", "issue", "ada", "--scopes=read"]);
-    printed(&copy, &["key", "revoke", key.lines().next().unwrap()]);
-    printed(&copy, &["device", "list", "ada"]);
-    printed(&copy, &["backup", copy.join("again").to_str().unwrap()]);
+    assert_eq!(expect_success_output(&copy, &["dlq", "show", id]), letters);
+    expect_success_output(&copy, &["dlq", "drop", id]);
+    assert_eq!(expect_success_output(&copy, &["dlq", "list", "--json"]), "");
+    assert_eq!(
+        expect_success_output(server.directory(), &["dlq", "list", "--json"]),
+        letters,
+        "the original is untouched"
+    );
+    expect_success_output(&copy, &["account", "add", "grace"]);
+    expect_success_output(&copy, &["token", "issue", "grace"]);
+    expect_success_output(&copy, &["token", "revoke", token.lines().next().unwrap()]);
+    let key = expect_success_output(&copy, &["key", "issue", "ada", "--scopes=read"]);
+    expect_success_output(&copy, &["key", "revoke", key.lines().next().unwrap()]);
+    expect_success_output(&copy, &["device", "list", "ada"]);
+    expect_success_output(&copy, &["backup", copy.join("again").to_str().unwrap()]);
     assert!(!copy.join("accounts.db-shm").exists(), "a backup leaves nothing in its source");
 
-    server.crash_into(|options| {
+    server.crash_and_restart_with(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", copy.display());
     });
     assert_eq!(Stream::open(&server, "worker").skip_to("task.submitted")["id"], pending["id"]);
@@ -64,11 +68,11 @@ fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
 
 #[test]
 fn a_failed_backup_overwrites_nothing_and_leaves_no_database() {
-    let mut server = Server::plain();
+    let mut server = Server::start_default();
     server.kill();
     let (source, copy) = (server.directory(), server.directory().join("copy"));
     let refused =
-        |source: &Path, target: &Path, reason| expect_refusal(source, &["backup", target.to_str().unwrap()], reason);
+        |source: &Path, target: &Path, reason| expect_failure(source, &["backup", target.to_str().unwrap()], reason);
     refused(&source.join("missing"), &copy, "no database to back up");
     assert!(!copy.exists() && !source.join("missing").exists());
     refused(source, source, "already exists");
@@ -80,6 +84,6 @@ fn a_failed_backup_overwrites_nothing_and_leaves_no_database() {
 
     fs::remove_file(source.join("accounts.db")).unwrap();
     fs::write(copy.join("delivery.db.partial"), "from an interrupted backup").unwrap();
-    printed(source, &["backup", copy.to_str().unwrap()]);
+    expect_success_output(source, &["backup", copy.to_str().unwrap()]);
     refused(source, &copy, "already exists");
 }

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::support::{Http, Options, Relay, Response, query, request, wait_until};
+use crate::support::{Http, Options, Relay, Response, path_with_query, request, wait_until};
 
 pub const EVENTS: &str = "/aep/events";
 
 static NEXT: AtomicU64 = AtomicU64::new(1);
 
-fn next() -> u64 {
+fn next_unique_number() -> u64 {
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
@@ -28,7 +28,7 @@ pub struct Server {
 impl Server {
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
-        let directory = crate::support::scratch("sessions");
+        let directory = crate::support::scratch_path("sessions");
         let relay = Relay::start(|options| {
             options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
             configure(options);
@@ -37,7 +37,7 @@ impl Server {
     }
 
     #[track_caller]
-    pub fn plain() -> Self {
+    pub fn start_default() -> Self {
         Self::start(|_| {})
     }
 
@@ -48,13 +48,13 @@ impl Server {
 
     /// Ends the process without a word and starts another one on the same directory.
     #[track_caller]
-    pub fn crash(&mut self) {
-        self.crash_into(|_| {});
+    pub fn crash_and_restart(&mut self) {
+        self.crash_and_restart_with(|_| {});
     }
 
     /// The same with other settings from then on.
     #[track_caller]
-    pub fn crash_into(&mut self, configure: impl FnOnce(&mut Options)) {
+    pub fn crash_and_restart_with(&mut self, configure: impl FnOnce(&mut Options)) {
         self.relay.kill();
         let directory = self.directory.display();
         self.relay = Relay::start(|options| {
@@ -65,54 +65,57 @@ impl Server {
 
     /// Posts lines to a session.
     #[track_caller]
-    pub fn post_to(&self, session: &str, body: impl AsRef<[u8]>) -> Response {
-        self.post_with(&[("session_id", session)], body)
+    pub fn post_to_session(&self, session: &str, body: impl AsRef<[u8]>) -> Response {
+        self.post_with_parameters(&[("session_id", session)], body)
     }
 
     /// Posts lines with these parameters.
     #[track_caller]
-    pub fn post_with(&self, parameters: &[(&str, &str)], body: impl AsRef<[u8]>) -> Response {
+    pub fn post_with_parameters(&self, parameters: &[(&str, &str)], body: impl AsRef<[u8]>) -> Response {
         let fields = [("Content-Type", "application/x-ndjson")];
-        self.request("POST", &query(EVENTS, parameters), &fields, body.as_ref())
+        self.request("POST", &path_with_query(EVENTS, parameters), &fields, body.as_ref())
     }
 
     /// Posts lines and answers what became of them.
     #[track_caller]
-    pub fn outcome(&self, session: &str, body: impl AsRef<[u8]>) -> Value {
-        let response = self.post_to(session, body);
+    pub fn post_for_outcome(&self, session: &str, body: impl AsRef<[u8]>) -> Value {
+        let response = self.post_to_session(session, body);
         assert_eq!(response.status, 202, "{}", response.text());
         response.json()
     }
 
     /// Posts events that must all be accepted, possibly as duplicates.
     #[track_caller]
-    pub fn accept(&self, session: &str, events: &[Value]) {
-        let mut outcome = self.outcome(session, lines(events));
+    pub fn post_expecting_accepted(&self, session: &str, events: &[Value]) {
+        let mut outcome = self.post_for_outcome(session, to_ndjson(events));
         outcome.as_object_mut().expect("an object").remove("duplicates");
         assert_eq!(outcome, json!({"accepted": events.len(), "rejected": 0, "errors": []}));
     }
 
     /// Opens a session that no client has a stream of yet.
     #[track_caller]
-    pub fn open(&self, session: &str) {
-        self.accept(session, &[event("session.opened", json!({}))]);
+    pub fn open_session(&self, session: &str) {
+        self.post_expecting_accepted(session, &[event("session.opened", json!({}))]);
     }
 
     /// Posts events from the session `publisher`, which is opened or reopened first.
     #[track_caller]
-    pub fn submit(&self, events: &[Value]) {
-        self.accept("publisher", &[&[event("session.opened", json!({}))], events].concat());
+    pub fn post_as_publisher(&self, events: &[Value]) {
+        self.post_expecting_accepted("publisher", &[&[event("session.opened", json!({}))], events].concat());
     }
 
     /// Opens a session and subscribes, without a stream.
     #[track_caller]
-    pub fn enrol(&self, session: &str, filter: Value) {
-        self.accept(session, &[event("session.opened", json!({})), event("subscription.requested", filter)]);
+    pub fn open_and_subscribe(&self, session: &str, filter: Value) {
+        self.post_expecting_accepted(
+            session,
+            &[event("session.opened", json!({})), event("subscription.requested", filter)],
+        );
     }
 
     /// Returns one count of `/aep/api/stats`.
     #[track_caller]
-    pub fn stat(&self, name: &str) -> u64 {
+    pub fn stats_count(&self, name: &str) -> u64 {
         self.get("/aep/api/stats").json()[name].as_u64().expect("a count")
     }
 
@@ -130,8 +133,8 @@ impl Server {
     #[track_caller]
     pub fn subscribe(&self, session: &str, stream: &mut Stream, filter: Value) -> String {
         let request = event("subscription.requested", filter.clone());
-        self.accept(session, std::slice::from_ref(&request));
-        let created = stream.event("subscription.created");
+        self.post_expecting_accepted(session, std::slice::from_ref(&request));
+        let created = stream.expect_event("subscription.created");
         assert_eq!((&created["causation_id"], &created["payload"]["filter"]), (&request["id"], &filter));
         created["payload"]["subscription_id"].as_str().expect("an id").to_owned()
     }
@@ -160,7 +163,7 @@ impl Drop for Server {
 
 /// What a stream tells.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Told {
+pub enum StreamMessage {
     /// An event, as text, and whether it moves the client's place in the log.
     Event {
         placed: bool,
@@ -175,74 +178,74 @@ pub enum Told {
 #[derive(Debug)]
 pub struct Stream {
     http: Http,
-    pending: VecDeque<Told>,
+    pending: VecDeque<StreamMessage>,
 }
 
 impl Stream {
     /// The stream of a session, whatever it begins with.
     #[track_caller]
     pub fn open(server: &Server, session: &str) -> Self {
-        Self::with(server, &[("session_id", session)], &[])
+        Self::open_with(server, &[("session_id", session)], &[])
     }
 
     #[track_caller]
-    pub fn with(server: &Server, parameters: &[(&str, &str)], fields: &[(&str, &str)]) -> Self {
+    pub fn open_with(server: &Server, parameters: &[(&str, &str)], fields: &[(&str, &str)]) -> Self {
         let authorization = server.authorization();
         let mut fields = fields.to_vec();
         fields.extend(authorization.iter().map(|(name, value)| (*name, value.as_str())));
-        Self::send(server, &request("GET", &query(EVENTS, parameters), &fields, b""))
+        Self::open_with_request(server, &request("GET", &path_with_query(EVENTS, parameters), &fields, b""))
     }
 
     /// Goes on behind an event.
     #[track_caller]
     pub fn resume(server: &Server, session: &str, last: &str) -> Self {
-        Self::with(server, &[("session_id", session)], &[("Last-Event-ID", last)])
+        Self::open_with(server, &[("session_id", session)], &[("Last-Event-ID", last)])
     }
 
     /// Sends this request, which must open a stream.
     #[track_caller]
-    pub fn send(server: &Server, request: &[u8]) -> Self {
+    pub fn open_with_request(server: &Server, request: &[u8]) -> Self {
         let mut http = Http::connect(server);
         http.send(request);
-        let head = http.response_head();
-        assert_eq!(head.status, 200, "a stream opens: {head:?} {}", http.unread());
-        assert_eq!(head.field("content-type"), Some("text/event-stream"));
+        let head = http.read_response_head();
+        assert_eq!(head.status, 200, "a stream opens: {head:?} {}", http.unread_text());
+        assert_eq!(head.header("content-type"), Some("text/event-stream"));
         let mut stream = Self { http, pending: VecDeque::new() };
-        assert_eq!(stream.next(), Some(Told::Comment("open".to_owned())), "the first message");
+        assert_eq!(stream.next(), Some(StreamMessage::Comment("open".to_owned())), "the first message");
         stream
     }
 
     /// The first stream of a new session, with `session.ready` read.
     #[track_caller]
-    pub fn first(server: &Server, session: &str) -> Self {
+    pub fn open_first(server: &Server, session: &str) -> Self {
         let mut stream = Self::open(server, session);
-        stream.event("session.ready");
+        stream.expect_event("session.ready");
         stream
     }
 
     /// A further stream, which joins at the log's end.
     #[track_caller]
-    pub fn join(server: &Server, session: &str) -> Self {
+    pub fn open_additional(server: &Server, session: &str) -> Self {
         let mut stream = Self::open(server, session);
-        let place = stream.told();
-        assert!(matches!(place, Told::Place(_)), "{place:?}");
-        stream.copy("session.ready");
+        let place = stream.expect_message();
+        assert!(matches!(place, StreamMessage::Place(_)), "{place:?}");
+        stream.expect_out_of_order_event("session.ready");
         stream
     }
 
     /// A stream of a session that may have had some before; it stands at the log's end.
     #[track_caller]
-    pub fn join_or_first(server: &Server, session: &str) -> Self {
+    pub fn open_at_log_end(server: &Server, session: &str) -> Self {
         let mut stream = Self::open(server, session);
-        if matches!(stream.told(), Told::Place(_)) {
-            stream.copy("session.ready");
+        if matches!(stream.expect_message(), StreamMessage::Place(_)) {
+            stream.expect_out_of_order_event("session.ready");
         }
         stream
     }
 
     /// Reads to the end of a stream that was cut, wherever that is; answers the last place it has told.
     #[track_caller]
-    pub fn last_place(&mut self) -> String {
+    pub fn read_to_last_event_id(&mut self) -> String {
         let mut rest = Vec::new();
         let _ = self.http.stream().read_to_end(&mut rest);
         let rest = String::from_utf8_lossy(&rest);
@@ -254,20 +257,20 @@ impl Stream {
     /// The next message; nothing at the clean end of the body.
     #[track_caller]
     #[allow(clippy::should_implement_trait, reason = "an iterator would hide the place of the failing call")]
-    pub fn next(&mut self) -> Option<Told> {
+    pub fn next(&mut self) -> Option<StreamMessage> {
         while self.pending.is_empty() {
-            let block = String::from_utf8(self.http.chunk()?).expect("a stream is UTF-8");
+            let block = String::from_utf8(self.http.read_chunk()?).expect("a stream is UTF-8");
             assert!(!block.contains('\r'), "lines end in a lone LF: {block:?}");
             let block = block.strip_suffix("\n\n").unwrap_or_else(|| panic!("whole messages, not {block:?}"));
-            self.pending.extend(block.split("\n\n").map(told));
+            self.pending.extend(block.split("\n\n").map(parse_stream_message));
         }
         self.pending.pop_front()
     }
 
     /// The next message, after one heartbeat at most: a stream that is only kept alive fails its test.
     #[track_caller]
-    pub fn told(&mut self) -> Told {
-        let heartbeat = Told::Comment("heartbeat".to_owned());
+    pub fn expect_message(&mut self) -> StreamMessage {
+        let heartbeat = StreamMessage::Comment("heartbeat".to_owned());
         for _ in 0..2 {
             let told = self.next().expect("a message before the end of the stream");
             if told != heartbeat {
@@ -279,26 +282,26 @@ impl Stream {
 
     /// The next message is this comment.
     #[track_caller]
-    pub fn comment(&mut self, text: &str) {
-        assert_eq!(self.told(), Told::Comment(text.to_owned()));
+    pub fn expect_comment(&mut self, text: &str) {
+        assert_eq!(self.expect_message(), StreamMessage::Comment(text.to_owned()));
     }
 
     /// The next message is an event of this type from the log.
     #[track_caller]
-    pub fn event(&mut self, kind: &str) -> Value {
-        self.event_as(kind, true)
+    pub fn expect_event(&mut self, kind: &str) -> Value {
+        self.expect_event_of_type(kind, true)
     }
 
     /// The next message is an event of this type out of the log's order, which leaves the client's place alone.
     #[track_caller]
-    pub fn copy(&mut self, kind: &str) -> Value {
-        self.event_as(kind, false)
+    pub fn expect_out_of_order_event(&mut self, kind: &str) -> Value {
+        self.expect_event_of_type(kind, false)
     }
 
     #[track_caller]
-    fn event_as(&mut self, kind: &str, from_log: bool) -> Value {
-        let told = self.told();
-        let Told::Event { placed, data } = &told else { panic!("{kind} expected, got {told:?}") };
+    fn expect_event_of_type(&mut self, kind: &str, from_log: bool) -> Value {
+        let told = self.expect_message();
+        let StreamMessage::Event { placed, data } = &told else { panic!("{kind} expected, got {told:?}") };
         let event: Value = serde_json::from_str(data).expect("an event is JSON");
         assert_eq!((event["type"].as_str(), *placed), (Some(kind), from_log), "{data}");
         event
@@ -306,31 +309,32 @@ impl Stream {
 
     /// The next messages are these events from the log.
     #[track_caller]
-    pub fn expect(&mut self, events: &[Value]) {
+    pub fn expect_events(&mut self, events: &[Value]) {
         for event in events {
-            assert_eq!(self.event(event["type"].as_str().unwrap())["id"], event["id"]);
+            assert_eq!(self.expect_event(event["type"].as_str().unwrap())["id"], event["id"]);
         }
     }
 
     /// A further attempt at an event: `event.redelivered` with its number, then the event. Answers the latter.
     #[track_caller]
-    pub fn redelivery(&mut self, of: &Value, attempt: u32) -> Value {
-        let notice = self.copy("event.redelivered");
+    pub fn expect_redelivery(&mut self, of: &Value, attempt: u32) -> Value {
+        let notice = self.expect_out_of_order_event("event.redelivered");
         assert_eq!(
             (&notice["payload"]["original_event_id"], &notice["payload"]["attempt"]),
             (&of["id"], &json!(attempt))
         );
-        let again = self.copy(of["type"].as_str().unwrap());
+        let again = self.expect_out_of_order_event(of["type"].as_str().unwrap());
         assert_eq!(again["id"], of["id"]);
         again
     }
 
     /// Reads on to any further attempt at an event.
     #[track_caller]
-    pub fn redelivery_of(&mut self, of: &Value) {
+    pub fn skip_to_redelivery(&mut self, of: &Value) {
         let id = of["id"].to_string();
-        let again = |told: &Told| matches!(told, Told::Event { placed: false, data } if data.contains(&id));
-        while !again(&self.told()) {}
+        let again =
+            |told: &StreamMessage| matches!(told, StreamMessage::Event { placed: false, data } if data.contains(&id));
+        while !again(&self.expect_message()) {}
     }
 
     /// The next tasks are these, whatever else comes between them.
@@ -345,7 +349,7 @@ impl Stream {
     #[track_caller]
     pub fn skip_to(&mut self, kind: &str) -> Value {
         loop {
-            if let Told::Event { data, .. } = self.told() {
+            if let StreamMessage::Event { data, .. } = self.expect_message() {
                 let event: Value = serde_json::from_str(&data).unwrap();
                 if event["type"] == kind {
                     return event;
@@ -356,11 +360,11 @@ impl Stream {
 
     /// Reads on, over attempts out of order, to the next event from the log.
     #[track_caller]
-    pub fn next_placed(&mut self) -> Value {
+    pub fn next_logged_event(&mut self) -> Value {
         loop {
-            match self.told() {
-                Told::Event { placed: true, data } => return serde_json::from_str(&data).unwrap(),
-                told => assert!(matches!(told, Told::Event { .. }), "an event expected, got {told:?}"),
+            match self.expect_message() {
+                StreamMessage::Event { placed: true, data } => return serde_json::from_str(&data).unwrap(),
+                told => assert!(matches!(told, StreamMessage::Event { .. }), "an event expected, got {told:?}"),
             }
         }
     }
@@ -369,23 +373,23 @@ impl Stream {
     #[track_caller]
     pub fn expect_end(&mut self) {
         while let Some(told) = self.next() {
-            assert_eq!(told, Told::Comment("heartbeat".to_owned()));
+            assert_eq!(told, StreamMessage::Comment("heartbeat".to_owned()));
         }
     }
 }
 
 /// Takes a message apart; whatever is not exactly in the contract's form fails.
 #[track_caller]
-fn told(text: &str) -> Told {
+fn parse_stream_message(text: &str) -> StreamMessage {
     let field = |line: &str, name: &str| line.strip_prefix(name).map(str::to_owned);
     let lines: Vec<&str> = text.split('\n').collect();
     let (id, rest) = match lines[..] {
-        [line] if line.starts_with(": ") => return Told::Comment(line[2..].to_owned()),
+        [line] if line.starts_with(": ") => return StreamMessage::Comment(line[2..].to_owned()),
         [first, ref rest @ ..] if first.starts_with("id: ") => (field(first, "id: "), rest),
         ref rest => (None, rest),
     };
     match (id, rest) {
-        (Some(id), []) => Told::Place(id),
+        (Some(id), []) => StreamMessage::Place(id),
         (id, [kind, data]) => {
             let (kind, data) = (field(kind, "event: "), field(data, "data: "));
             let (Some(kind), Some(data)) = (kind, data) else { panic!("not a message of the contract: {text:?}") };
@@ -396,7 +400,7 @@ fn told(text: &str) -> Told {
             assert!(!is_copy || id.is_some(), "a copy must carry the position: {text:?}");
             let id = id.filter(|_| !is_copy);
             assert!(id.as_ref().is_none_or(|id| event["id"] == **id), "the id is the event's: {text:?}");
-            Told::Event { placed: id.is_some(), data }
+            StreamMessage::Event { placed: id.is_some(), data }
         }
         _ => panic!("not a message of the contract: {text:?}"),
     }
@@ -405,7 +409,7 @@ fn told(text: &str) -> Told {
 /// An event with an id of its own.
 pub fn event(kind: &str, payload: Value) -> Value {
     json!({
-        "aep_version": "0.1", "id": format!("evt-{}", next()), "type": kind, "source": "agent:tester",
+        "aep_version": "0.1", "id": format!("evt-{}", next_unique_number()), "type": kind, "source": "agent:tester",
         "created_at": "2026-07-10T10:00:00Z", "payload": payload
     })
 }
@@ -416,17 +420,17 @@ pub fn task() -> Value {
 }
 
 /// A tracked subscription to tasks.
-pub fn tracked() -> Value {
+pub fn tracked_subscription() -> Value {
     json!({"types": ["task.*"], "delivery_mode": "at_least_once"})
 }
 
 /// A task with a policy of its own.
-pub fn task_with(retry: Value) -> Value {
-    with(task(), "delivery", json!({ "retry": retry }))
+pub fn task_with_retry(retry: Value) -> Value {
+    with_member(task(), "delivery", json!({ "retry": retry }))
 }
 
 /// The event with one member changed.
-pub fn with(mut event: Value, member: &str, value: impl Into<Value>) -> Value {
+pub fn with_member(mut event: Value, member: &str, value: impl Into<Value>) -> Value {
     event[member] = value.into();
     event
 }
@@ -440,13 +444,13 @@ pub fn nack(of: &Value, retryable: bool) -> Value {
     event("event.rejected", json!({"acknowledged_event_id": of["id"], "error": error}))
 }
 
-pub fn lines(events: &[Value]) -> String {
+pub fn to_ndjson(events: &[Value]) -> String {
     events.iter().map(|event| format!("{event}\n")).collect()
 }
 
 /// It is this protocol's refusal with this status; answers its message.
 #[track_caller]
-pub fn refused(response: &Response, status: u16, code: &str) -> String {
+pub fn expect_error_response(response: &Response, status: u16, code: &str) -> String {
     assert_eq!(response.status, status, "{code} expected: {}", response.text());
     let body = response.json();
     assert_eq!(body["error"]["code"], code, "{body}");
@@ -455,6 +459,6 @@ pub fn refused(response: &Response, status: u16, code: &str) -> String {
 }
 
 /// The same on one core and on several.
-pub fn on_cores(test: impl Fn(u32)) {
+pub fn on_one_and_many_cores(test: impl Fn(u32)) {
     [1, 4].into_iter().for_each(test);
 }

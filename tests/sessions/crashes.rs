@@ -9,13 +9,14 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::client::{EVENTS, Server, ack, event, lines, on_cores, task};
-use crate::support::{query, request, wait_until};
+use crate::client::{EVENTS, Server, ack, event, on_one_and_many_cores, task, to_ndjson};
+use crate::support::{path_with_query, request, wait_until};
 
 /// Posts to a relay that may die meanwhile; whether the 202 came. None if nobody listens any more.
 fn post(address: SocketAddr, session: &str, events: &[Value]) -> Option<bool> {
     let fields = [("Content-Type", "application/x-ndjson"), ("Connection", "close")];
-    let request = request("POST", &query(EVENTS, &[("session_id", session)]), &fields, lines(events).as_bytes());
+    let request =
+        request("POST", &path_with_query(EVENTS, &[("session_id", session)]), &fields, to_ndjson(events).as_bytes());
     let mut stream = TcpStream::connect(address).ok()?;
     let mut answer = Vec::new();
     let _ = stream.write_all(&request).and_then(|()| stream.read_to_end(&mut answer));
@@ -24,7 +25,7 @@ fn post(address: SocketAddr, session: &str, events: &[Value]) -> Option<bool> {
 
 /// What the clients know of their events.
 #[derive(Debug, Default)]
-struct Known {
+struct ClientObservations {
     /// Answered with 202, and not acknowledged yet.
     promised: Vec<Value>,
     /// The ids that this process has sent. An ack settles only those.
@@ -36,11 +37,11 @@ struct Known {
     posts: usize,
 }
 
-fn id(event: &Value) -> String {
+fn event_id(event: &Value) -> String {
     event["id"].as_str().unwrap().to_owned()
 }
 
-fn publish(address: SocketAddr, known: &Mutex<Known>) {
+fn publish(address: SocketAddr, known: &Mutex<ClientObservations>) {
     loop {
         let events: Vec<Value> = (0..5).map(|_| task()).collect();
         let Some(answered) = post(address, "source", &events) else { return };
@@ -53,28 +54,28 @@ fn publish(address: SocketAddr, known: &Mutex<Known>) {
 }
 
 /// Reads the consumer's stream until the relay dies.
-fn receive(address: SocketAddr, known: &Mutex<Known>) {
+fn receive(address: SocketAddr, known: &Mutex<ClientObservations>) {
     let Ok(mut stream) = TcpStream::connect(address) else { return };
-    let _ = stream.write_all(&request("GET", &query(EVENTS, &[("session_id", "consumer")]), &[], b""));
+    let _ = stream.write_all(&request("GET", &path_with_query(EVENTS, &[("session_id", "consumer")]), &[], b""));
     for line in BufReader::new(stream).lines().map_while(Result::ok) {
         if let Some(Ok(event)) = line.strip_prefix("data: ").map(serde_json::from_str::<Value>) {
-            known.lock().unwrap().received.insert(id(&event));
+            known.lock().unwrap().received.insert(event_id(&event));
         }
     }
 }
 
-fn acknowledge(address: SocketAddr, known: &Mutex<Known>) {
+fn acknowledge(address: SocketAddr, known: &Mutex<ClientObservations>) {
     loop {
         let taken: Vec<Value> = {
-            let Known { promised, received, .. } = &mut *known.lock().unwrap();
+            let ClientObservations { promised, received, .. } = &mut *known.lock().unwrap();
             let half = promised.len().min(8) / 2;
-            promised.extract_if(..half, |event| received.contains(&id(event))).collect()
+            promised.extract_if(..half, |event| received.contains(&event_id(event))).collect()
         };
         let acks: Vec<Value> = taken.iter().map(ack).chain([ack(&task())]).collect();
         let answered = post(address, "consumer", &acks);
         let mut known = known.lock().unwrap();
         let to = if answered == Some(true) { &mut known.settled } else { &mut known.unclear };
-        to.extend(taken.iter().map(id));
+        to.extend(taken.iter().map(event_id));
         if answered.is_none() {
             return;
         }
@@ -83,13 +84,13 @@ fn acknowledge(address: SocketAddr, known: &Mutex<Known>) {
 
 /// Everything pending, by event, with its sequence.
 #[track_caller]
-fn pending(server: &Server) -> BTreeMap<String, u64> {
+fn pending_sequences(server: &Server) -> BTreeMap<String, u64> {
     let mut found = BTreeMap::new();
     let mut after = None::<String>;
     loop {
         let mut parameters = vec![("limit", "1000")];
         parameters.extend(after.as_deref().map(|after| ("after", after)));
-        let page = server.get(&query("/aep/api/pending", &parameters)).json();
+        let page = server.get(&path_with_query("/aep/api/pending", &parameters)).json();
         for record in page["records"].as_array().unwrap() {
             let twice =
                 found.insert(record["event_id"].as_str().unwrap().to_owned(), record["sequence"].as_u64().unwrap());
@@ -103,17 +104,17 @@ fn pending(server: &Server) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn what_was_answered_holds_whenever_the_process_dies() {
+fn accepted_posts_and_acks_survive_kills_at_random_moments() {
     let rounds = std::env::var("CRASH_ROUNDS").map_or(4, |rounds| rounds.parse().unwrap());
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let mut server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        server.open("source");
-        server.open("consumer");
+        server.open_session("source");
+        server.open_session("consumer");
         let filter = json!({"types": ["task.*"], "delivery_mode": "at_least_once"});
-        server.accept("consumer", &[event("subscription.requested", filter)]);
-        let known = Mutex::new(Known::default());
+        server.post_expecting_accepted("consumer", &[event("subscription.requested", filter)]);
+        let known = Mutex::new(ClientObservations::default());
         let mut sequences: BTreeMap<u64, String> = BTreeMap::new();
         for round in 0..rounds {
             let address = server.address();
@@ -128,11 +129,15 @@ fn what_was_answered_holds_whenever_the_process_dies() {
                 wait_until("some posts are answered", || known.lock().unwrap().posts >= end);
                 server.kill();
             });
-            server.crash();
-            let pending = pending(&server);
+            server.crash_and_restart();
+            let pending = pending_sequences(&server);
             let known = known.lock().unwrap();
             for event in &known.promised {
-                assert!(pending.contains_key(&id(event)), "round {round}: {} was promised and is lost", id(event));
+                assert!(
+                    pending.contains_key(&event_id(event)),
+                    "round {round}: {} was promised and is lost",
+                    event_id(event)
+                );
             }
             let back: Vec<&String> = pending.keys().filter(|id| known.settled.contains(*id)).collect();
             assert!(back.is_empty(), "round {round}: settled, and back: {back:?}");

@@ -13,7 +13,7 @@ pub fn command(directory: &Path, arguments: &[&str]) -> Command {
 
 /// Runs a subcommand that must succeed, and returns its standard output.
 #[track_caller]
-pub fn printed(directory: &Path, arguments: &[&str]) -> String {
+pub fn expect_success_output(directory: &Path, arguments: &[&str]) -> String {
     let output = command(directory, arguments).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -21,7 +21,7 @@ pub fn printed(directory: &Path, arguments: &[&str]) -> String {
 
 /// Runs a subcommand that must exit with status 1 and give this reason.
 #[track_caller]
-pub fn expect_refusal(directory: &Path, arguments: &[&str], reason: &str) {
+pub fn expect_failure(directory: &Path, arguments: &[&str], reason: &str) {
     let output = command(directory, arguments).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{arguments:?}: {output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{arguments:?}: {output:?}");

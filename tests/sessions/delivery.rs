@@ -4,44 +4,47 @@ use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, Told, ack, event, lines, nack, on_cores, task, task_with, with};
+use crate::client::{
+    Server, Stream, StreamMessage, ack, event, nack, on_one_and_many_cores, task, task_with_retry, to_ndjson,
+    with_member,
+};
 
 /// Two attempts, soon after one another.
-fn hasty() -> Value {
-    task_with(json!({"max_attempts": 2, "ack_timeout_ms": 30, "backoff_ms": 10}))
+fn task_with_two_quick_attempts() -> Value {
+    task_with_retry(json!({"max_attempts": 2, "ack_timeout_ms": 30, "backoff_ms": 10}))
 }
 
 /// Attempts without end, soon after one another.
-fn stubborn() -> Value {
-    task_with(json!({"max_attempts": 100, "ack_timeout_ms": 20, "backoff_ms": 5, "backoff_multiplier": 1}))
+fn task_with_many_retries() -> Value {
+    task_with_retry(json!({"max_attempts": 100, "ack_timeout_ms": 20, "backoff_ms": 5, "backoff_multiplier": 1}))
 }
 
 /// The next attempt follows a nack at once.
-fn eager() -> Value {
-    task_with(json!({"backoff_ms": 0}))
+fn task_with_immediate_retry() -> Value {
+    task_with_retry(json!({"backoff_ms": 0}))
 }
 
 /// A session with a stream that has subscribed to tasks, tracked.
 #[track_caller]
-fn tracked(server: &Server) -> (Stream, String) {
-    let mut stream = Stream::first(server, "s");
+fn open_tracked_stream(server: &Server) -> (Stream, String) {
+    let mut stream = Stream::open_first(server, "s");
     let id = server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
     (stream, id)
 }
 
 /// Posts an event to the session, which its stream tells.
 #[track_caller]
-fn deliver(server: &Server, stream: &mut Stream, event: &Value) -> Value {
-    server.accept("s", from_ref(event));
-    let told = stream.event("task.submitted");
+fn post_and_receive(server: &Server, stream: &mut Stream, event: &Value) -> Value {
+    server.post_expecting_accepted("s", from_ref(event));
+    let told = stream.expect_event("task.submitted");
     assert_eq!((&told["id"], &told["delivery"]["mode"]), (&event["id"], &json!("at_least_once")));
     told
 }
 
 /// The next message is the dead letter of that event.
 #[track_caller]
-fn dead_letter(stream: &mut Stream, of: &Value, attempts: u32, code: &str) -> Value {
-    let letter = stream.event("event.dead_lettered");
+fn expect_dead_letter(stream: &mut Stream, of: &Value, attempts: u32, code: &str) -> Value {
+    let letter = stream.expect_event("event.dead_lettered");
     let payload = &letter["payload"];
     assert_eq!((&payload["original_event_id"], &payload["attempts"]), (&of["id"], &json!(attempts)), "{letter}");
     assert_eq!(payload["last_error"]["code"], code, "{letter}");
@@ -51,24 +54,24 @@ fn dead_letter(stream: &mut Stream, of: &Value, attempts: u32, code: &str) -> Va
 
 /// Nothing is pending of that event: to refuse it for good makes no dead letter.
 #[track_caller]
-fn expect_settled(server: &Server, stream: &mut Stream, event: &Value) {
+fn expect_not_pending(server: &Server, stream: &mut Stream, event: &Value) {
     let mark = task();
-    server.accept("s", &[nack(event, true), nack(event, false), mark.clone()]);
-    stream.expect(&[mark]);
+    server.post_expecting_accepted("s", &[nack(event, true), nack(event, false), mark.clone()]);
+    stream.expect_events(&[mark]);
 }
 
 #[test]
-fn an_event_is_sent_again_until_it_is_given_up() {
-    on_cores(|cores| {
+fn an_unacknowledged_event_is_retried_until_it_becomes_a_dead_letter() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let (mut stream, subscription) = tracked(&server);
-        let event = hasty();
-        let first = deliver(&server, &mut stream, &event);
-        let second = stream.redelivery(&event, 2);
+        let (mut stream, subscription) = open_tracked_stream(&server);
+        let event = task_with_two_quick_attempts();
+        let first = post_and_receive(&server, &mut stream, &event);
+        let second = stream.expect_redelivery(&event, 2);
         assert_eq!(second["delivery"]["sequence"], first["delivery"]["sequence"]);
-        let letter = dead_letter(&mut stream, &event, 2, "session_timeout");
+        let letter = expect_dead_letter(&mut stream, &event, 2, "session_timeout");
         assert_eq!((&letter["subscription_id"], &letter["target"]), (&json!(subscription), &json!("agent:tester")));
         assert!(letter["last_attempt_at"].is_string());
     });
@@ -76,21 +79,21 @@ fn an_event_is_sent_again_until_it_is_given_up() {
 
 #[test]
 fn after_the_202_of_an_ack_no_attempt_starts() {
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let (mut stream, _) = tracked(&server);
-        let event = stubborn();
-        deliver(&server, &mut stream, &event);
-        stream.redelivery(&event, 2);
-        server.accept("s", &[ack(&event)]);
+        let (mut stream, _) = open_tracked_stream(&server);
+        let event = task_with_many_retries();
+        post_and_receive(&server, &mut stream, &event);
+        stream.expect_redelivery(&event, 2);
+        server.post_expecting_accepted("s", &[ack(&event)]);
         // An event with the same times comes back often enough to show that the first does not.
-        let [mark, witness] = [task(), stubborn()];
-        server.accept("s", &[mark.clone(), witness.clone()]);
+        let [mark, witness] = [task(), task_with_many_retries()];
+        server.post_expecting_accepted("s", &[mark.clone(), witness.clone()]);
         let mut heard = Vec::new();
         while heard.iter().filter(|id| **id == witness["id"]).count() < 4 {
-            let Told::Event { data, .. } = stream.told() else { panic!("an event") };
+            let StreamMessage::Event { data, .. } = stream.expect_message() else { panic!("an event") };
             let event: Value = serde_json::from_str(&data).unwrap();
             heard.push(event["id"].clone());
         }
@@ -101,74 +104,74 @@ fn after_the_202_of_an_ack_no_attempt_starts() {
 
 #[test]
 fn an_ack_of_an_earlier_attempt_settles_and_further_acks_change_nothing() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let event = eager();
-    deliver(&server, &mut stream, &event);
-    server.accept("s", &[nack(&event, true)]);
-    stream.redelivery(&event, 2);
-    server.accept("s", &std::array::from_fn::<Value, 10, _>(|_| ack(&event)));
-    server.accept("s", &[ack(&task())]);
-    expect_settled(&server, &mut stream, &event);
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let event = task_with_immediate_retry();
+    post_and_receive(&server, &mut stream, &event);
+    server.post_expecting_accepted("s", &[nack(&event, true)]);
+    stream.expect_redelivery(&event, 2);
+    server.post_expecting_accepted("s", &std::array::from_fn::<Value, 10, _>(|_| ack(&event)));
+    server.post_expecting_accepted("s", &[ack(&task())]);
+    expect_not_pending(&server, &mut stream, &event);
 }
 
 #[test]
-fn an_ack_names_its_event_by_payload_or_by_cause() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let sent = eager();
-    deliver(&server, &mut stream, &sent);
+fn an_ack_names_its_event_in_the_payload_or_by_causation_id() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let sent = task_with_immediate_retry();
+    post_and_receive(&server, &mut stream, &sent);
     let nameless = event("event.acknowledged", json!({"cursor": "x"}));
-    let outcome = server.outcome("s", lines(&[nameless.clone(), event("event.rejected", json!({}))]));
+    let outcome = server.post_for_outcome("s", to_ndjson(&[nameless.clone(), event("event.rejected", json!({}))]));
     let codes = [0, 1].map(|n: usize| outcome["errors"][n]["error"]["code"].clone());
     assert_eq!(codes, ["protocol_error", "protocol_error"], "{outcome}");
-    server.accept("s", &[with(nameless, "causation_id", sent["id"].clone())]);
-    expect_settled(&server, &mut stream, &sent);
+    server.post_expecting_accepted("s", &[with_member(nameless, "causation_id", sent["id"].clone())]);
+    expect_not_pending(&server, &mut stream, &sent);
 }
 
 #[test]
 fn an_ack_settles_only_for_its_own_session() {
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let (mut stream, _) = tracked(&server);
-        let event = hasty();
-        deliver(&server, &mut stream, &event);
-        server.open("other");
-        server.accept("other", &[ack(&event)]);
-        stream.redelivery(&event, 2);
-        dead_letter(&mut stream, &event, 2, "session_timeout");
+        let (mut stream, _) = open_tracked_stream(&server);
+        let event = task_with_two_quick_attempts();
+        post_and_receive(&server, &mut stream, &event);
+        server.open_session("other");
+        server.post_expecting_accepted("other", &[ack(&event)]);
+        stream.expect_redelivery(&event, 2);
+        expect_dead_letter(&mut stream, &event, 2, "session_timeout");
     });
 }
 
 #[test]
-fn a_nack_brings_the_next_attempt_and_the_last_one_its_error() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let event = task_with(json!({"max_attempts": 2, "backoff_ms": 20}));
-    deliver(&server, &mut stream, &event);
-    server.accept("s", &[nack(&event, true), nack(&event, true)]);
-    stream.redelivery(&event, 2);
-    server.accept("s", &[nack(&event, true)]);
-    let letter = dead_letter(&mut stream, &event, 2, "internal_error");
+fn a_nack_triggers_a_retry_and_the_dead_letter_has_the_last_nacks_error() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let event = task_with_retry(json!({"max_attempts": 2, "backoff_ms": 20}));
+    post_and_receive(&server, &mut stream, &event);
+    server.post_expecting_accepted("s", &[nack(&event, true), nack(&event, true)]);
+    stream.expect_redelivery(&event, 2);
+    server.post_expecting_accepted("s", &[nack(&event, true)]);
+    let letter = expect_dead_letter(&mut stream, &event, 2, "internal_error");
     assert_eq!(letter["last_error"]["message"], "no room");
 }
 
 #[test]
-fn a_final_nack_gives_up_at_once() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
+fn a_non_retryable_nack_creates_a_dead_letter_at_once() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
     let refused = task();
-    deliver(&server, &mut stream, &refused);
-    server.accept("s", &[nack(&refused, false)]);
-    dead_letter(&mut stream, &refused, 1, "internal_error");
+    post_and_receive(&server, &mut stream, &refused);
+    server.post_expecting_accepted("s", &[nack(&refused, false)]);
+    expect_dead_letter(&mut stream, &refused, 1, "internal_error");
     let told = task();
-    deliver(&server, &mut stream, &told);
+    post_and_receive(&server, &mut stream, &told);
     let posted =
         event("event.dead_lettered", json!({"original_event_id": told["id"], "error": {"code": "session_error"}}));
-    server.accept("s", from_ref(&posted));
-    let mut letters = [stream.event("event.dead_lettered"), stream.event("event.dead_lettered")];
+    server.post_expecting_accepted("s", from_ref(&posted));
+    let mut letters = [stream.expect_event("event.dead_lettered"), stream.expect_event("event.dead_lettered")];
     letters.sort_by_key(|letter| letter["id"] != posted["id"]);
     assert_eq!(
         letters.map(|letter| letter["payload"]["original_event_id"].clone()),
@@ -178,123 +181,126 @@ fn a_final_nack_gives_up_at_once() {
 
 #[test]
 fn a_posted_redelivery_counts_as_a_nack() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let sent = eager();
-    deliver(&server, &mut stream, &sent);
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let sent = task_with_immediate_retry();
+    post_and_receive(&server, &mut stream, &sent);
     let posted = event("event.redelivered", json!({"original_event_id": sent["id"], "attempt": 2}));
-    server.accept("s", from_ref(&posted));
-    stream.expect(&[posted]);
-    stream.redelivery(&sent, 2);
+    server.post_expecting_accepted("s", from_ref(&posted));
+    stream.expect_events(&[posted]);
+    stream.expect_redelivery(&sent, 2);
 }
 
 #[test]
-fn one_events_retries_hold_up_no_other() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let bad = task_with(json!({"max_attempts": 2, "backoff_ms": 1000}));
+fn retries_of_one_event_do_not_delay_other_events() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let bad = task_with_retry(json!({"max_attempts": 2, "backoff_ms": 1000}));
     let good: [Value; 50] = std::array::from_fn(|_| task());
-    deliver(&server, &mut stream, &bad);
-    server.accept("s", &[nack(&bad, true)]);
-    server.accept("s", &good);
-    stream.expect(&good);
-    stream.redelivery(&bad, 2);
+    post_and_receive(&server, &mut stream, &bad);
+    server.post_expecting_accepted("s", &[nack(&bad, true)]);
+    server.post_expecting_accepted("s", &good);
+    stream.expect_events(&good);
+    stream.expect_redelivery(&bad, 2);
 }
 
 #[test]
-fn what_expires_is_a_dead_letter_and_what_has_expired_is_not_delivered() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let past = with(task(), "expires_at", "2020-01-01T00:00:00Z");
-    server.accept("s", from_ref(&past));
-    let letter = dead_letter(&mut stream, &past, 0, "session_error");
+fn expiring_events_become_dead_letters_and_expired_ones_are_not_delivered() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let past = with_member(task(), "expires_at", "2020-01-01T00:00:00Z");
+    server.post_expecting_accepted("s", from_ref(&past));
+    let letter = expect_dead_letter(&mut stream, &past, 0, "session_error");
     assert_eq!((&letter["last_error"]["message"], &letter["last_attempt_at"]), (&json!("expired"), &Value::Null));
 }
 
 #[test]
-fn with_its_subscription_a_delivery_ends() {
-    on_cores(|cores| {
+fn ending_a_subscription_dead_letters_its_pending_deliveries() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let (mut stream, subscription) = tracked(&server);
+        let (mut stream, subscription) = open_tracked_stream(&server);
         let event_sent = task();
-        deliver(&server, &mut stream, &event_sent);
-        server.accept("s", &[event("subscription.cancelled", json!({"subscription_id": subscription}))]);
-        dead_letter(&mut stream, &event_sent, 1, "session_closed");
-        let mut watcher = Stream::first(&server, "watcher");
+        post_and_receive(&server, &mut stream, &event_sent);
+        server
+            .post_expecting_accepted("s", &[event("subscription.cancelled", json!({"subscription_id": subscription}))]);
+        expect_dead_letter(&mut stream, &event_sent, 1, "session_closed");
+        let mut watcher = Stream::open_first(&server, "watcher");
         server.subscribe("watcher", &mut watcher, json!({"types": ["event.dead_lettered"]}));
         server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
         let last = task();
-        deliver(&server, &mut stream, &last);
-        server.accept("s", &[event("session.closed", json!({}))]);
-        dead_letter(&mut watcher, &last, 1, "session_closed");
+        post_and_receive(&server, &mut stream, &last);
+        server.post_expecting_accepted("s", &[event("session.closed", json!({}))]);
+        expect_dead_letter(&mut watcher, &last, 1, "session_closed");
     });
 }
 
 #[test]
-fn a_stream_that_attaches_gets_what_is_pending_first() {
-    on_cores(|cores| {
+fn a_new_stream_gets_pending_deliveries_first() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let (mut stream, _) = tracked(&server);
+        let (mut stream, _) = open_tracked_stream(&server);
         let sent = [task(), task()];
-        deliver(&server, &mut stream, &sent[0]);
+        post_and_receive(&server, &mut stream, &sent[0]);
         drop(stream);
         // The relay may not have noticed yet that nobody listens: the second is sent into the void, or waits.
-        server.accept("s", &sent[1..]);
+        server.post_expecting_accepted("s", &sent[1..]);
         let mut next = Stream::open(&server, "s");
-        assert!(matches!(next.told(), Told::Place(_)));
-        next.copy("session.ready");
-        next.redelivery(&sent[0], 1);
-        let Told::Event { data, placed: false } = next.told() else { panic!("an event out of order") };
+        assert!(matches!(next.expect_message(), StreamMessage::Place(_)));
+        next.expect_out_of_order_event("session.ready");
+        next.expect_redelivery(&sent[0], 1);
+        let StreamMessage::Event { data, placed: false } = next.expect_message() else {
+            panic!("an event out of order")
+        };
         if data.contains("event.redelivered") {
-            assert_eq!(next.copy("task.submitted")["id"], sent[1]["id"]);
+            assert_eq!(next.expect_out_of_order_event("task.submitted")["id"], sent[1]["id"]);
         } else {
             assert!(data.contains(sent[1]["id"].as_str().unwrap()));
         }
         let live = task();
-        server.accept("s", from_ref(&live));
-        next.expect(&[live]);
+        server.post_expecting_accepted("s", from_ref(&live));
+        next.expect_events(&[live]);
     });
 }
 
 #[test]
-fn a_dead_letter_notice_is_tracked_and_its_own_death_creates_no_notice() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let mut other = Stream::first(&server, "other");
+fn a_dead_letter_notice_is_tracked_and_its_failure_creates_no_further_notice() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let mut other = Stream::open_first(&server, "other");
     server.subscribe("other", &mut other, json!({"types": ["*.dead_lettered"], "delivery_mode": "at_least_once"}));
-    let event = hasty();
-    deliver(&server, &mut stream, &event);
-    stream.redelivery(&event, 2);
-    dead_letter(&mut stream, &event, 2, "session_timeout");
-    let heard = other.event("event.dead_lettered");
+    let event = task_with_two_quick_attempts();
+    post_and_receive(&server, &mut stream, &event);
+    stream.expect_redelivery(&event, 2);
+    expect_dead_letter(&mut stream, &event, 2, "session_timeout");
+    let heard = other.expect_event("event.dead_lettered");
     assert_eq!(heard["delivery"]["mode"], "at_least_once");
-    assert_eq!(server.stat("pending"), 1);
-    server.accept("other", &[nack(&heard, false)]);
-    crate::support::wait_until("both dead letters are stored", || server.stat("deadLettered") == 2);
+    assert_eq!(server.stats_count("pending"), 1);
+    server.post_expecting_accepted("other", &[nack(&heard, false)]);
+    crate::support::wait_until("both dead letters are stored", || server.stats_count("deadLettered") == 2);
     let mark = task();
-    server.accept("other", from_ref(&mark));
-    other.expect(&[mark]);
+    server.post_expecting_accepted("other", from_ref(&mark));
+    other.expect_events(&[mark]);
 }
 
 #[test]
-fn what_was_promised_survives_a_crash() {
-    let mut server = Server::plain();
-    let (mut stream, _) = tracked(&server);
+fn pending_deliveries_and_acks_survive_a_crash() {
+    let mut server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
     let sent = [task(), task(), task()];
-    server.accept("s", &sent);
-    stream.expect(&sent);
-    server.accept("s", &[ack(&sent[1])]);
-    server.crash();
+    server.post_expecting_accepted("s", &sent);
+    stream.expect_events(&sent);
+    server.post_expecting_accepted("s", &[ack(&sent[1])]);
+    server.crash_and_restart();
     let mut again = Stream::open(&server, "s");
     let mut heard = Vec::new();
     let mark = event("tool.call.started", json!({}));
-    server.accept("s", from_ref(&mark));
+    server.post_expecting_accepted("s", from_ref(&mark));
     while heard.last() != Some(&mark["id"]) {
-        if let Told::Event { data, .. } = again.told() {
+        if let StreamMessage::Event { data, .. } = again.expect_message() {
             heard.push(serde_json::from_str::<Value>(&data).unwrap()["id"].clone());
         }
     }
@@ -303,104 +309,107 @@ fn what_was_promised_survives_a_crash() {
 }
 
 #[test]
-fn what_is_pending_expires_in_its_time() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
+fn a_pending_delivery_becomes_a_dead_letter_at_its_expiry_time() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
     let soon = std::time::SystemTime::now() + std::time::Duration::from_millis(700);
-    let event = with(task(), "expires_at", humantime::format_rfc3339_millis(soon).to_string());
-    deliver(&server, &mut stream, &event);
-    let letter = dead_letter(&mut stream, &event, 1, "session_error");
+    let event = with_member(task(), "expires_at", humantime::format_rfc3339_millis(soon).to_string());
+    post_and_receive(&server, &mut stream, &event);
+    let letter = expect_dead_letter(&mut stream, &event, 1, "session_error");
     assert_eq!(letter["last_error"]["message"], "expired");
 }
 
 #[test]
-fn an_ack_in_the_same_body_settles() {
-    on_cores(|cores| {
+fn an_ack_in_the_same_post_as_its_event_settles_the_delivery() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let (mut stream, _) = tracked(&server);
-        let event = eager();
-        server.accept("s", &[event.clone(), ack(&event)]);
-        stream.expect(from_ref(&event));
-        expect_settled(&server, &mut stream, &event);
+        let (mut stream, _) = open_tracked_stream(&server);
+        let event = task_with_immediate_retry();
+        server.post_expecting_accepted("s", &[event.clone(), ack(&event)]);
+        stream.expect_events(from_ref(&event));
+        expect_not_pending(&server, &mut stream, &event);
     });
 }
 
 #[test]
-fn the_strongest_mode_counts_and_one_ack_settles_for_all() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
+fn overlapping_subscriptions_use_the_strongest_mode_and_need_one_ack() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
     for mode in ["best_effort", "at_least_once", "replayable", "best_effort"] {
         server.subscribe("s", &mut stream, json!({"source": "agent:tester", "delivery_mode": mode}));
     }
     let event = task();
-    server.accept("s", from_ref(&event));
-    assert_eq!(stream.event("task.submitted")["delivery"]["mode"], "replayable");
+    server.post_expecting_accepted("s", from_ref(&event));
+    assert_eq!(stream.expect_event("task.submitted")["delivery"]["mode"], "replayable");
     let pending = || server.get("/aep/api/stats").json()["pending"].clone();
     assert_eq!(pending(), 3);
-    server.accept("s", &[ack(&event)]);
+    server.post_expecting_accepted("s", &[ack(&event)]);
     assert_eq!(pending(), 0);
 }
 
 #[test]
-fn both_clients_of_a_session_hear_every_attempt() {
-    let server = Server::plain();
-    let (mut first, _) = tracked(&server);
-    let event = eager();
-    deliver(&server, &mut first, &event);
-    let mut second = Stream::join(&server, "s");
-    second.redelivery(&event, 1);
-    server.accept("s", &[nack(&event, true)]);
-    first.redelivery(&event, 2);
-    second.redelivery(&event, 2);
-    server.accept("s", &[nack(&event, false)]);
+fn both_clients_of_a_session_receive_every_attempt() {
+    let server = Server::start_default();
+    let (mut first, _) = open_tracked_stream(&server);
+    let event = task_with_immediate_retry();
+    post_and_receive(&server, &mut first, &event);
+    let mut second = Stream::open_additional(&server, "s");
+    second.expect_redelivery(&event, 1);
+    server.post_expecting_accepted("s", &[nack(&event, true)]);
+    first.expect_redelivery(&event, 2);
+    second.expect_redelivery(&event, 2);
+    server.post_expecting_accepted("s", &[nack(&event, false)]);
     for stream in [&mut first, &mut second] {
-        dead_letter(stream, &event, 2, "internal_error");
+        expect_dead_letter(stream, &event, 2, "internal_error");
     }
 }
 
 #[test]
 fn neither_a_reconnect_nor_a_restart_skips_the_backoff() {
-    let mut server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let sent = task_with(json!({"backoff_ms": 600_000, "max_backoff_ms": 600_000}));
-    deliver(&server, &mut stream, &sent);
+    let mut server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let sent = task_with_retry(json!({"backoff_ms": 600_000, "max_backoff_ms": 600_000}));
+    post_and_receive(&server, &mut stream, &sent);
     for round in 0..3 {
-        server.accept("s", &[nack(&sent, true)]);
+        server.post_expecting_accepted("s", &[nack(&sent, true)]);
         if round == 2 {
-            server.crash();
+            server.crash_and_restart();
         }
-        stream = Stream::join(&server, "s");
+        stream = Stream::open_additional(&server, "s");
         let mark = event("tool.call.started", json!({}));
-        server.accept("s", from_ref(&mark));
-        stream.expect(&[mark]);
+        server.post_expecting_accepted("s", from_ref(&mark));
+        stream.expect_events(&[mark]);
     }
     assert_eq!(server.get("/aep/api/pending").json()["records"][0]["attempts"], 1);
 }
 
 #[test]
 fn resuming_from_the_id_of_an_unlogged_event_sends_only_pending_and_new_events() {
-    let server = Server::plain();
-    let _first = tracked(&server);
+    let server = Server::start_default();
+    let _first = open_tracked_stream(&server);
     let [done, pending, done_later, new] = [(); 4].map(|()| task());
-    server.accept("s", &[done.clone(), ack(&done), pending.clone()]);
+    server.post_expecting_accepted("s", &[done.clone(), ack(&done), pending.clone()]);
     let mut second = Stream::open(&server, "s");
     let unlogged = ["session.ready", "event.redelivered"].map(|kind| second.skip_to(kind));
-    server.accept("s", &[done_later.clone(), ack(&done_later), new.clone()]);
+    server.post_expecting_accepted("s", &[done_later.clone(), ack(&done_later), new.clone()]);
     for last in unlogged {
         let mut resumed = Stream::resume(&server, "s", last["id"].as_str().unwrap());
-        resumed.redelivery(&pending, 1);
-        assert_eq!(resumed.next_placed()["id"], new["id"]);
+        resumed.expect_redelivery(&pending, 1);
+        assert_eq!(resumed.next_logged_event()["id"], new["id"]);
     }
 }
 
 #[test]
-fn a_nack_message_that_is_cut_inside_an_emoji_is_kept() {
-    let server = Server::plain();
-    let (mut stream, _) = tracked(&server);
-    let event = eager();
-    deliver(&server, &mut stream, &event);
-    server.outcome("s", nack(&event, false).to_string().replace("no room", r"no room \ud83d"));
-    assert_eq!(dead_letter(&mut stream, &event, 1, "internal_error")["last_error"]["message"], "no room \u{fffd}");
+fn a_nack_message_truncated_inside_an_emoji_is_kept() {
+    let server = Server::start_default();
+    let (mut stream, _) = open_tracked_stream(&server);
+    let event = task_with_immediate_retry();
+    post_and_receive(&server, &mut stream, &event);
+    server.post_for_outcome("s", nack(&event, false).to_string().replace("no room", r"no room \ud83d"));
+    assert_eq!(
+        expect_dead_letter(&mut stream, &event, 1, "internal_error")["last_error"]["message"],
+        "no room \u{fffd}"
+    );
 }

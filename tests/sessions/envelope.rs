@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, Told, event, lines, refused, task, with};
+use crate::client::{Server, Stream, StreamMessage, event, expect_error_response, task, to_ndjson, with_member};
 
 /// Posts the line in front of a good event; answers code and message of its rejection.
 #[track_caller]
-fn rejection(server: &Server, line: &str) -> (String, String) {
-    let outcome = server.outcome("local", format!("\n{line}\n\n{}", task()));
+fn post_expecting_rejection(server: &Server, line: &str) -> (String, String) {
+    let outcome = server.post_for_outcome("local", format!("\n{line}\n\n{}", task()));
     let error = &outcome["errors"][0]["error"];
     let expected = json!({"accepted": 1, "rejected": 1, "errors": [{"event_index": 0, "error": error}]});
     assert_eq!(outcome, expected, "{line}");
@@ -19,120 +19,131 @@ fn rejection(server: &Server, line: &str) -> (String, String) {
 #[track_caller]
 fn expect_rejections(server: &Server, code: &str, lines: &[String]) {
     for line in lines {
-        assert_eq!(rejection(server, line).0, code, "{line}");
+        assert_eq!(post_expecting_rejection(server, line).0, code, "{line}");
     }
 }
 
 #[track_caller]
 fn expect_accepted(server: &Server, lines: &[String]) {
     for line in lines {
-        let outcome = server.outcome("local", line);
+        let outcome = server.post_for_outcome("local", line);
         assert_eq!(outcome["accepted"], 1, "{line}: {outcome}");
     }
 }
 
-fn without(mut event: Value, member: &str) -> Value {
+fn without_member(mut event: Value, member: &str) -> Value {
     event.as_object_mut().unwrap().remove(member);
     event
 }
 
 /// The event's text with JSON text as one more member, its last.
-fn adding(member: &str) -> String {
+fn event_with_raw_member(member: &str) -> String {
     let text = task().to_string();
     format!("{},{member}}}", text.strip_suffix('}').unwrap())
 }
 
 #[test]
-fn required_members_are_there_and_of_their_kind() {
-    let server = Server::plain();
+fn required_members_must_be_present_and_have_the_right_type() {
+    let server = Server::start_default();
     for member in ["aep_version", "id", "type", "source", "created_at", "payload"] {
-        let (code, message) = rejection(&server, &without(task(), member).to_string());
+        let (code, message) = post_expecting_rejection(&server, &without_member(task(), member).to_string());
         assert_eq!((code, message), ("invalid_envelope".to_owned(), format!("missing required field: {member}")));
     }
     let mut wrong = Vec::new();
     for member in ["aep_version", "id", "type", "source", "created_at"] {
-        wrong.extend([json!(""), json!(1), json!([]), json!({})].map(|value| with(task(), member, value).to_string()));
+        wrong.extend(
+            [json!(""), json!(1), json!([]), json!({})].map(|value| with_member(task(), member, value).to_string()),
+        );
     }
-    wrong.extend(["today", "2026-13-01T00:00:00Z"].map(|time| with(task(), "created_at", time).to_string()));
+    wrong.extend(["today", "2026-13-01T00:00:00Z"].map(|time| with_member(task(), "created_at", time).to_string()));
     wrong.extend(["3", "[]", "null", "\"x\""].map(str::to_owned));
     expect_rejections(&server, "invalid_envelope", &wrong);
     expect_accepted(
         &server,
-        &[json!(null), json!(0), json!("x"), json!([])].map(|p| with(task(), "payload", p).to_string()),
+        &[json!(null), json!(0), json!("x"), json!([])].map(|p| with_member(task(), "payload", p).to_string()),
     );
 }
 
 #[test]
 fn known_optional_members_are_strings_or_null() {
-    let server = Server::plain();
+    let server = Server::start_default();
     let known = "target topic session_id conversation_id task_id correlation_id causation_id payload_schema expires_at";
     for member in known.split(' ') {
-        expect_rejections(&server, "invalid_envelope", &[with(task(), member, 1).to_string()]);
-        expect_accepted(&server, &[with(task(), member, Value::Null).to_string()]);
+        expect_rejections(&server, "invalid_envelope", &[with_member(task(), member, 1).to_string()]);
+        expect_accepted(&server, &[with_member(task(), member, Value::Null).to_string()]);
     }
-    let wrong = [with(task(), "expires_at", "soon"), with(task(), "tenant_id", 1), with(task(), "delivery", "fast")];
+    let wrong = [
+        with_member(task(), "expires_at", "soon"),
+        with_member(task(), "tenant_id", 1),
+        with_member(task(), "delivery", "fast"),
+    ];
     expect_rejections(&server, "invalid_envelope", &wrong.map(|event| event.to_string()));
-    expect_accepted(&server, &[with(task(), "of_ours", json!({"any": [1]})).to_string()]);
+    expect_accepted(&server, &[with_member(task(), "of_ours", json!({"any": [1]})).to_string()]);
 }
 
 #[test]
 fn repeated_members_deep_nesting_and_lone_surrogates_are_rejected() {
-    let server = Server::plain();
+    let server = Server::start_default();
     let nested = |levels: usize| {
         let payload = format!("{}{}", "[".repeat(levels - 1), "]".repeat(levels - 1));
         task().to_string().replace(r#""payload":{}"#, &format!(r#""payload":{payload}"#))
     };
     expect_accepted(&server, &[nested(128)]);
-    let wrong = [adding(r#""source":"x""#), adding(r#""sourc\u0065":"x""#), nested(129), adding(r#""topic":"\ud800""#)];
+    let wrong = [
+        event_with_raw_member(r#""source":"x""#),
+        event_with_raw_member(r#""sourc\u0065":"x""#),
+        nested(129),
+        event_with_raw_member(r#""topic":"\ud800""#),
+    ];
     expect_rejections(&server, "invalid_envelope", &wrong);
 }
 
 #[test]
-fn an_id_is_short_and_plain() {
-    let server = Server::plain();
+fn an_id_over_256_bytes_or_with_control_characters_is_rejected() {
+    let server = Server::start_default();
     expect_accepted(
         &server,
-        &["x".repeat(256), "é".repeat(128), " a b ".to_owned()].map(|id| with(task(), "id", id).to_string()),
+        &["x".repeat(256), "é".repeat(128), " a b ".to_owned()].map(|id| with_member(task(), "id", id).to_string()),
     );
-    let wrong = ["x".repeat(257), "é".repeat(129)].map(|id| with(task(), "id", id).to_string());
+    let wrong = ["x".repeat(257), "é".repeat(129)].map(|id| with_member(task(), "id", id).to_string());
     expect_rejections(&server, "invalid_envelope", &wrong);
     for escape in [r"\r", r"\n", r"\u0000", r"\u007f", r"\u0085", r"\ud800", r"\udc00x"] {
-        let line = without(task(), "id").to_string().replacen('{', &format!(r#"{{"id":"a{escape}","#), 1);
+        let line = without_member(task(), "id").to_string().replacen('{', &format!(r#"{{"id":"a{escape}","#), 1);
         expect_rejections(&server, "invalid_envelope", &[line]);
     }
 }
 
 #[test]
-fn an_event_is_judged_by_its_first_fault() {
-    let server = Server::plain();
+fn an_event_with_several_errors_reports_the_first_one_checked() {
+    let server = Server::start_default();
     let all = json!({"authorization": "Bearer x", "aep_version": "0.2", "type": "custom.foo", "tenant_id": "other"});
     let mut event = task();
     event.as_object_mut().unwrap().extend(all.as_object().unwrap().clone());
-    let mut codes = vec![rejection(&server, &without(event.clone(), "source").to_string())];
-    codes.push(rejection(&server, &event.to_string()));
-    event = without(event, "authorization");
-    codes.push(rejection(&server, &event.to_string()));
+    let mut codes = vec![post_expecting_rejection(&server, &without_member(event.clone(), "source").to_string())];
+    codes.push(post_expecting_rejection(&server, &event.to_string()));
+    event = without_member(event, "authorization");
+    codes.push(post_expecting_rejection(&server, &event.to_string()));
     event["aep_version"] = json!("0.1");
-    codes.push(rejection(&server, &event.to_string()));
+    codes.push(post_expecting_rejection(&server, &event.to_string()));
     event["type"] = json!("task.started");
-    codes.push(rejection(&server, &event.to_string()));
+    codes.push(post_expecting_rejection(&server, &event.to_string()));
     let codes: Vec<&str> = codes.iter().map(|(code, _)| code.as_str()).collect();
     let expected = ["invalid_envelope", "unauthorized", "unsupported_version", "invalid_event_type", "unauthorized"];
     assert_eq!(codes, expected);
 }
 
 #[test]
-fn another_version_is_told_what_is_supported() {
-    let server = Server::plain();
-    let outcome = server.outcome("local", with(task(), "aep_version", "0.2").to_string());
+fn an_unsupported_version_error_lists_the_supported_versions() {
+    let server = Server::start_default();
+    let outcome = server.post_for_outcome("local", with_member(task(), "aep_version", "0.2").to_string());
     assert!(outcome["errors"][0]["error"]["details"]["supported"].to_string().contains("0.1"), "{outcome}");
 }
 
 #[test]
-fn unknown_types_are_taken_only_where_types_are_open() {
-    let server = Server::plain();
+fn unknown_types_are_accepted_only_with_the_open_types_setting() {
+    let server = Server::start_default();
     let of = |kind: &str| event(kind, json!({})).to_string();
-    let (code, message) = rejection(&server, &of("custom.foo"));
+    let (code, message) = post_expecting_rejection(&server, &of("custom.foo"));
     assert_eq!((code.as_str(), message.as_str()), ("invalid_event_type", "unknown event type: custom.foo"));
     let open = Server::start(|options| {
         options.env("AEP_SESSION_TYPES", "open");
@@ -147,21 +158,21 @@ fn unknown_types_are_taken_only_where_types_are_open() {
 
 #[test]
 fn retry_values_are_clamped_and_strings_are_not_numbers() {
-    let server = Server::plain();
-    let retry = |value: &str| adding(&format!(r#""delivery":{{"retry":{{"max_attempts":{value}}}}}"#));
+    let server = Server::start_default();
+    let retry = |value: &str| event_with_raw_member(&format!(r#""delivery":{{"retry":{{"max_attempts":{value}}}}}"#));
     expect_accepted(&server, &["-1", "0", "2.5", "1e400", "null"].map(retry));
     expect_accepted(&server, &[retry(&format!("1{}", "0".repeat(30)))]);
     expect_rejections(
         &server,
         "invalid_envelope",
-        &[retry("\"3\""), retry("true"), adding(r#""delivery":{"retry":[]}"#)],
+        &[retry("\"3\""), retry("true"), event_with_raw_member(r#""delivery":{"retry":[]}"#)],
     );
 }
 
 #[test]
-fn what_is_no_json_spoils_the_whole_body() {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
+fn invalid_json_rejects_the_whole_body() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
     let good = task().to_string();
     let bodies: [Vec<u8>; 9] = [
         b"".to_vec(),
@@ -175,25 +186,25 @@ fn what_is_no_json_spoils_the_whole_body() {
         [good.as_bytes(), b"\n\"\xff\""].concat(),
     ];
     for body in bodies {
-        refused(&server.post_to("s", &body), 400, "protocol_error");
+        expect_error_response(&server.post_to_session("s", &body), 400, "protocol_error");
     }
     let last = task();
-    server.accept("s", std::slice::from_ref(&last));
-    stream.expect(&[last]);
+    server.post_expecting_accepted("s", std::slice::from_ref(&last));
+    stream.expect_events(&[last]);
 }
 
 /// Posts the text and answers it as the session's stream tells it, in text.
 #[track_caller]
-fn delivered(server: &Server, stream: &mut Stream, text: &str) -> String {
-    assert_eq!(server.outcome("s", text)["accepted"], 1, "{text}");
-    let Told::Event { data, placed: true } = stream.told() else { panic!("an event") };
+fn post_and_receive_text(server: &Server, stream: &mut Stream, text: &str) -> String {
+    assert_eq!(server.post_for_outcome("s", text)["accepted"], 1, "{text}");
+    let StreamMessage::Event { data, placed: true } = stream.expect_message() else { panic!("an event") };
     data
 }
 
 #[test]
-fn the_relays_three_members_come_once_each_and_the_rest_as_posted() {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
+fn delivery_has_each_relay_member_once_and_leaves_the_rest_as_posted() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
     let mut sequences = Vec::new();
     for delivery in [
         r#"{"sequence":7,"other":1.50,"sequence":8,"mode":"replayable","cursor":"x","sequ\u0065nce":9}"#,
@@ -203,10 +214,10 @@ fn the_relays_three_members_come_once_each_and_the_rest_as_posted() {
         "",
     ] {
         let posted = match delivery {
-            "" => adding(r#""last":[1.0,"\u0041"]"#),
-            delivery => adding(&format!(r#""delivery":{delivery},"last":[1.0,"\u0041"]"#)),
+            "" => event_with_raw_member(r#""last":[1.0,"\u0041"]"#),
+            delivery => event_with_raw_member(&format!(r#""delivery":{delivery},"last":[1.0,"\u0041"]"#)),
         };
-        let text = delivered(&server, &mut stream, &posted);
+        let text = post_and_receive_text(&server, &mut stream, &posted);
         let head = posted.find(",\"delivery\"").unwrap_or(posted.len() - 1);
         assert_eq!(text[..head], posted[..head], "what is before it stays");
         assert!(text.contains(r#""last":[1.0,"\u0041"]"#), "{text}");
@@ -222,48 +233,51 @@ fn the_relays_three_members_come_once_each_and_the_rest_as_posted() {
 }
 
 #[test]
-fn a_pretty_event_is_told_on_one_line() {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
-    let event = with(task(), "payload", json!({"text": "a  b: {\n", "more": [1, 2]}));
+fn a_pretty_printed_event_is_delivered_on_one_line() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
+    let event = with_member(task(), "payload", json!({"text": "a  b: {\n", "more": [1, 2]}));
     let pretty = serde_json::to_string_pretty(&event).unwrap().replace('\n', "\r\n");
     let fields = [("Content-Type", "application/json")];
     let response = server.request("POST", "/aep/events?session_id=s", &fields, pretty.as_bytes());
     assert_eq!((response.status, &response.json()["accepted"]), (202, &json!(1)));
-    let told = stream.event("task.submitted");
+    let told = stream.expect_event("task.submitted");
     assert_eq!(told["payload"], event["payload"]);
 }
 
 #[test]
-fn every_event_of_a_batch_is_judged_by_itself() {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
-    let events = [task(), without(task(), "id"), task(), event("custom.foo", json!({})), task()];
-    let outcome = server.outcome("s", lines(&events));
+fn each_event_of_a_batch_is_validated_separately() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
+    let events = [task(), without_member(task(), "id"), task(), event("custom.foo", json!({})), task()];
+    let outcome = server.post_for_outcome("s", to_ndjson(&events));
     let indices: Vec<&Value> =
         outcome["errors"].as_array().unwrap().iter().map(|error| &error["event_index"]).collect();
     assert_eq!(
         (&outcome["accepted"], &outcome["rejected"], indices),
         (&json!(3), &json!(2), vec![&json!(1), &json!(3)])
     );
-    stream.expect(&[events[0].clone(), events[2].clone(), events[4].clone()]);
+    stream.expect_events(&[events[0].clone(), events[2].clone(), events[4].clone()]);
 }
 
 #[test]
 fn a_json_array_is_refused_with_advice_to_use_ndjson() {
-    let server = Server::plain();
+    let server = Server::start_default();
     let array = json!([task(), task()]);
     for kind in ["application/json", "application/x-ndjson"] {
         for body in [array.to_string(), format!("\n {array:#}\n"), "[]".to_owned()] {
             let response = server.request("POST", "/aep/events", &[("Content-Type", kind)], body.as_bytes());
-            assert!(crate::client::refused(&response, 400, "protocol_error").contains("NDJSON"), "{kind} {body}");
+            assert!(
+                crate::client::expect_error_response(&response, 400, "protocol_error").contains("NDJSON"),
+                "{kind} {body}"
+            );
         }
     }
 }
 
 #[test]
 fn a_batch_in_another_wrong_format_is_refused_with_its_cause_and_the_remedy() {
-    let (server, a, b) = (Server::plain(), task(), task());
+    let (server, a, b) = (Server::start_default(), task(), task());
     for (kind, body, status, cause) in [
         ("application/x-ndjson", format!("{a:#}\n{b:#}"), 400, "pretty-printed"),
         ("application/x-ndjson", format!("{a}{b}"), 400, "--data-binary"),
@@ -271,7 +285,7 @@ fn a_batch_in_another_wrong_format_is_refused_with_its_cause_and_the_remedy() {
         ("application/x-www-form-urlencoded", format!("{a}{b}"), 415, "--data-binary"),
     ] {
         let response = server.request("POST", "/aep/events", &[("Content-Type", kind)], body.as_bytes());
-        let message = refused(&response, status, "protocol_error");
+        let message = expect_error_response(&response, status, "protocol_error");
         assert!(message.contains(cause) && message.contains("one event per line"), "{message}");
     }
 }

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, lines};
+use crate::client::{Server, Stream, to_ndjson};
+use crate::interoperability::to_v02_envelope;
 use crate::support::{require, wait_until};
-use crate::wire::v02;
 
 /// Returns the name and text of every fixture.
 fn fixtures() -> Vec<(String, String)> {
@@ -26,12 +26,15 @@ fn fixtures() -> Vec<(String, String)> {
 #[ignore = "needs test data"]
 fn every_event_of_every_fixture_is_accepted_in_both_versions() {
     for (name, text) in fixtures() {
-        let server = Server::plain();
-        let converted: Vec<_> =
-            text.lines().filter(|line| !line.is_empty()).map(|line| v02(serde_json::from_str(line).unwrap())).collect();
-        for (session, body) in [("old", text), ("new", lines(&converted))] {
-            let _stream = Stream::first(&server, session);
-            let mut outcome = server.outcome(session, body);
+        let server = Server::start_default();
+        let converted: Vec<_> = text
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(|line| to_v02_envelope(serde_json::from_str(line).unwrap()))
+            .collect();
+        for (session, body) in [("old", text), ("new", to_ndjson(&converted))] {
+            let _stream = Stream::open_first(&server, session);
+            let mut outcome = server.post_for_outcome(session, body);
             outcome.as_object_mut().unwrap().remove("unmatched");
             assert_eq!(outcome, json!({"accepted": converted.len(), "rejected": 0, "errors": []}), "{name}");
         }
@@ -40,12 +43,12 @@ fn every_event_of_every_fixture_is_accepted_in_both_versions() {
 
 #[test]
 #[ignore = "needs test data"]
-fn the_end_to_end_fixture_ends_with_one_of_each() {
+fn the_end_to_end_fixture_leaves_one_pending_one_acked_and_one_dead_letter() {
     let (_, text) = fixtures().into_iter().find(|(name, _)| name == "delivery-e2e").unwrap();
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
-    assert_eq!(server.outcome("s", text)["rejected"], 0);
+    assert_eq!(server.post_for_outcome("s", text)["rejected"], 0);
     let stats = || server.get("/aep/api/stats").json();
     let counts = |stats: &Value| ["pending", "acknowledged", "deadLettered"].map(|name| stats[name].as_u64());
     wait_until("one event of each kind", || counts(&stats()) == [Some(1); 3]);

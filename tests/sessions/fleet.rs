@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, task, task_with, with};
+use crate::client::{Server, task, task_with_retry, with_member};
 use crate::support::proxy::Proxy;
 use crate::support::{Options, program, require, wait_until};
 
@@ -68,7 +68,7 @@ pub struct Fleet {
 }
 
 fn configure(options: &mut Options, port: &TcpListener, settings: Settings) {
-    options.token("sesame").given(port);
+    options.token("sesame").inherit_listener(port);
     settings.iter().for_each(|(name, value)| _ = options.env(name, value));
 }
 
@@ -77,26 +77,26 @@ impl Fleet {
         let python = require::python(&[]).display().to_string();
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Server::start(|options| configure(options, &port, settings));
-        let proxy = Proxy::to(server.address()).without_half_close();
+        let proxy = Proxy::forward_to(server.address()).without_half_close();
         Self { workers: Vec::new(), server, examples: EXAMPLES.to_owned(), port, settings, proxy, python }
     }
 
     /// Kills the relay, if it is running, and starts another.
     pub fn restart_relay(&mut self) {
-        self.server.crash_into(|options| configure(options, &self.port, self.settings));
+        self.server.crash_and_restart_with(|options| configure(options, &self.port, self.settings));
     }
 
     /// Closes the workers' connections, and refuses new ones until [`Self::restore_connections`].
-    pub fn cut_connections(&self) {
-        self.proxy.cut_and_reject();
+    pub fn disconnect_workers(&self) {
+        self.proxy.disconnect_and_reject();
     }
 
     pub fn restore_connections(&self) {
-        self.proxy.accept();
+        self.proxy.resume_accepting();
     }
 
     /// Returns the number of open event streams.
-    pub fn streams(&self) -> u64 {
+    pub fn open_stream_count(&self) -> u64 {
         self.server.metric("connections", "kind=\"sse\"")
     }
 
@@ -114,16 +114,16 @@ impl Fleet {
     }
 
     pub fn add_worker(&mut self) {
-        self.add_variant("plain");
+        self.add_worker_variant("plain");
     }
 
     /// Adds a worker. A `broken` one rejects every task, and a `wider` one also subscribes to tool calls.
-    pub fn add_variant(&mut self, variant: &str) {
+    pub fn add_worker_variant(&mut self, variant: &str) {
         self.spawn(&["-c", DRIVER, &self.examples.clone(), variant]);
     }
 
     /// Returns each run so far as its task, attempt and process id.
-    pub fn runs(&self) -> Vec<(String, u32, u32)> {
+    pub fn task_runs(&self) -> Vec<(String, u32, u32)> {
         let runs = fs::read_to_string(self.server.directory().join("runs")).unwrap_or_default();
         let read = |line: &str| {
             let words: Vec<_> = line.split(' ').collect();
@@ -149,14 +149,14 @@ impl Fleet {
 
     /// Waits until nothing is pending, and checks that each task ran once, as its first attempt.
     #[track_caller]
-    pub fn expect_each_once(&self, tasks: &[Value]) {
-        wait_until("all tasks are done", || self.server.stat("pending") == 0);
-        let mut runs: Vec<_> = self.runs().into_iter().map(|(name, attempt, _)| (name, attempt)).collect();
+    pub fn expect_each_task_ran_once(&self, tasks: &[Value]) {
+        wait_until("all tasks are done", || self.server.stats_count("pending") == 0);
+        let mut runs: Vec<_> = self.task_runs().into_iter().map(|(name, attempt, _)| (name, attempt)).collect();
         let mut expected: Vec<_> =
             tasks.iter().map(|task| (task["payload"]["do"].as_str().unwrap().to_owned(), 1)).collect();
         runs.sort();
         expected.sort();
-        assert_eq!((runs, self.server.stat("deadLettered")), (expected, 0));
+        assert_eq!((runs, self.server.stats_count("deadLettered")), (expected, 0));
     }
 }
 
@@ -171,7 +171,11 @@ impl Drop for Fleet {
 
 pub fn job(name: &str) -> Value {
     let is_long = name.starts_with("long") || name.starts_with("checked");
-    with(if is_long { task_with(json!({"ack_timeout_ms": LEASE_MS})) } else { task() }, "payload", json!({"do": name}))
+    with_member(
+        if is_long { task_with_retry(json!({"ack_timeout_ms": LEASE_MS})) } else { task() },
+        "payload",
+        json!({"do": name}),
+    )
 }
 
 /// Returns the job `first` and `count` short ones.

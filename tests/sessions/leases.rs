@@ -5,32 +5,35 @@ use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, ack, event, lines, nack, on_cores, refused, task, task_with, tracked, with};
+use crate::client::{
+    Server, Stream, ack, event, expect_error_response, nack, on_one_and_many_cores, task, task_with_retry, to_ndjson,
+    tracked_subscription, with_member,
+};
 use crate::support::wait_until;
 
-pub fn shared() -> Value {
-    with(tracked(), "distribution", "shared")
+pub fn shared_subscription() -> Value {
+    with_member(tracked_subscription(), "distribution", "shared")
 }
 
-pub fn prefetch(count: u32) -> Value {
-    with(tracked(), "prefetch", count)
+pub fn prefetch_subscription(count: u32) -> Value {
+    with_member(tracked_subscription(), "prefetch", count)
 }
 
 /// Returns a relay whose session `s` has this subscription, and the session's first stream.
-pub fn queue(filter: Value) -> (Server, Stream) {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
+pub fn start_with_queue(filter: Value) -> (Server, Stream) {
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
     server.subscribe("s", &mut stream, filter);
     (server, stream)
 }
 
-pub fn named(server: &Server, name: &str) -> Stream {
-    let mut stream = Stream::with(server, &[("session_id", "s"), ("worker_id", name)], &[]);
+pub fn open_worker_stream(server: &Server, name: &str) -> Stream {
+    let mut stream = Stream::open_with(server, &[("session_id", "s"), ("worker_id", name)], &[]);
     stream.skip_to("session.ready");
     stream
 }
 
-pub fn pending(server: &Server, member: &str) -> Vec<Value> {
+pub fn pending_record_values(server: &Server, member: &str) -> Vec<Value> {
     let pending = server.get("/aep/api/pending").json();
     pending["records"].as_array().unwrap().iter().map(|record| record[member].clone()).collect()
 }
@@ -46,11 +49,11 @@ pub fn expect_attempt(stream: &mut Stream, task: &Value, attempt: u32) -> Value 
 #[track_caller]
 pub fn expect_no_task(server: &Server, stream: &mut Stream) {
     // The relay sends due tasks at the end of the iteration in which it answers a request.
-    server.open("s");
+    server.open_session("s");
     let mark = event("tool.call.started", json!({}));
-    server.accept("s", from_ref(&mark));
+    server.post_expecting_accepted("s", from_ref(&mark));
     loop {
-        let crate::client::Told::Event { data, .. } = stream.told() else { continue };
+        let crate::client::StreamMessage::Event { data, .. } = stream.expect_message() else { continue };
         let received: Value = serde_json::from_str(&data).unwrap();
         assert_ne!(received["type"], "task.submitted", "{received}");
         if received["id"] == mark["id"] {
@@ -60,19 +63,22 @@ pub fn expect_no_task(server: &Server, stream: &mut Stream) {
 }
 
 #[test]
-fn progress_that_names_a_task_moves_its_deadline_and_those_behind_it() {
-    let submitted = |filter| with(filter, "types", "task.submitted");
-    for filter in [tracked(), shared(), prefetch(3)].map(submitted) {
-        let (server, mut stream) = queue(filter);
-        let tasks = [task(), with(task(), "task_id", "job-7"), task()];
-        server.submit(&tasks);
+fn progress_extends_the_deadlines_of_its_task_and_of_later_tasks() {
+    let submitted = |filter| with_member(filter, "types", "task.submitted");
+    for filter in [tracked_subscription(), shared_subscription(), prefetch_subscription(3)].map(submitted) {
+        let (server, mut stream) = start_with_queue(filter);
+        let tasks = [task(), with_member(task(), "task_id", "job-7"), task()];
+        server.post_as_publisher(&tasks);
         stream.expect_tasks(&tasks);
         for (member, name) in [("causation_id", &tasks[1]["id"]), ("task_id", &json!("job-7"))] {
-            let deadlines = || pending(&server, "next_retry_at").iter().map(time_ms).collect::<Vec<_>>();
+            let deadlines = || pending_record_values(&server, "next_retry_at").iter().map(time_ms).collect::<Vec<_>>();
             let before = deadlines();
             let mut moved = Vec::new();
             wait_until("the deadline moves", || {
-                server.accept("s", &[with(event("task.progress", json!({})), member, name.clone())]);
+                server.post_expecting_accepted(
+                    "s",
+                    &[with_member(event("task.progress", json!({})), member, name.clone())],
+                );
                 moved = deadlines().iter().zip(&before).map(|(after, before)| after.saturating_sub(*before)).collect();
                 moved[1] >= 200
             });
@@ -85,19 +91,19 @@ fn progress_that_names_a_task_moves_its_deadline_and_those_behind_it() {
 fn a_batch_of_progress_renews_leases_and_reaches_every_watching_session_in_order() {
     // Each report renews all held tasks, so with 100 of them the relay's work limit ends a batch early.
     for held in [1, 100] {
-        on_cores(|cores| {
+        on_one_and_many_cores(|cores| {
             let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
-            server.enrol("s", with(prefetch(held), "types", "task.submitted"));
-            let mut worker = named(&server, "worker");
-            let tasks: Vec<Value> = (0..held).map(|_| task_with(json!({"ack_timeout_ms": 600_000}))).collect();
-            server.submit(&tasks);
+            server.open_and_subscribe("s", with_member(prefetch_subscription(held), "types", "task.submitted"));
+            let mut worker = open_worker_stream(&server, "worker");
+            let tasks: Vec<Value> = (0..held).map(|_| task_with_retry(json!({"ack_timeout_ms": 600_000}))).collect();
+            server.post_as_publisher(&tasks);
             tasks.iter().for_each(|task| _ = expect_attempt(&mut worker, task, 1));
 
             // The rare topic first appears late in a batch, so that ending the batch early drops its watchers.
             let topic = |index: usize| if index % 50 == 40 { "rare" } else { "common" };
             let watch = |index: usize| {
                 let (name, topic) = (format!("watcher-{index}"), ["common", "rare"][index % 2]);
-                let mut stream = Stream::first(&server, &name);
+                let mut stream = Stream::open_first(&server, &name);
                 server.subscribe(&name, &mut stream, json!({"topic": topic}));
                 (stream, topic)
             };
@@ -105,21 +111,21 @@ fn a_batch_of_progress_renews_leases_and_reaches_every_watching_session_in_order
             let is_lost = |index: &usize| index % 7 == 3;
             let report = |index: usize| {
                 let payload = json!({"worker_id": if is_lost(&index) { "stranger" } else { "worker" }, "attempt": 1});
-                let report = with(event("task.progress", payload), "causation_id", tasks[0]["id"].clone());
-                with(report, "topic", topic(index))
+                let report = with_member(event("task.progress", payload), "causation_id", tasks[0]["id"].clone());
+                with_member(report, "topic", topic(index))
             };
             let reports: Vec<Value> = (0..150).map(report).collect();
-            let deadline = || time_ms(&pending(&server, "next_retry_at")[0]);
+            let deadline = || time_ms(&pending_record_values(&server, "next_retry_at")[0]);
             let before = deadline();
             std::thread::sleep(std::time::Duration::from_millis(200));
 
-            let outcome = server.outcome("s", lines(&reports));
+            let outcome = server.post_for_outcome("s", to_ndjson(&reports));
             let lost: Vec<_> = (0..150).filter(is_lost).map(|index| json!({"event_index": index})).collect();
             assert_eq!((&outcome["accepted"], &outcome["lost_leases"]), (&json!(150), &json!(lost)));
             assert!(deadline() >= before + 100);
             for (mut stream, topic) in watchers {
                 for (sequence, report) in (3..).zip(reports.iter().filter(|report| report["topic"] == topic)) {
-                    let received = stream.event("task.progress");
+                    let received = stream.expect_event("task.progress");
                     assert_eq!((&received["id"], &received["delivery"]["sequence"]), (&report["id"], &json!(sequence)));
                 }
             }
@@ -136,9 +142,9 @@ fn time_ms(time: &Value) -> u128 {
 
 #[test]
 fn a_subscription_sets_the_ack_timeout_unless_the_event_has_its_own() {
-    let (server, mut stream) = queue(with(tracked(), "ack_timeout_ms", 20));
-    let tasks = [task_with(json!({"ack_timeout_ms": 30_000})), task_with(json!({"backoff_ms": 0}))];
-    server.submit(&tasks);
+    let (server, mut stream) = start_with_queue(with_member(tracked_subscription(), "ack_timeout_ms", 20));
+    let tasks = [task_with_retry(json!({"ack_timeout_ms": 30_000})), task_with_retry(json!({"backoff_ms": 0}))];
+    server.post_as_publisher(&tasks);
     assert_eq!(expect_attempt(&mut stream, &tasks[0], 1)["delivery"]["ack_timeout_ms"], 30_000);
     for attempt in 1..=3 {
         assert_eq!(expect_attempt(&mut stream, &tasks[1], attempt)["delivery"]["ack_timeout_ms"], 20);
@@ -149,83 +155,84 @@ fn a_subscription_sets_the_ack_timeout_unless_the_event_has_its_own() {
 #[test]
 fn a_worker_that_holds_a_task_is_not_idle() {
     let server = Server::start(|options| _ = options.env("AEP_SESSION_IDLE_TIME", "1"));
-    let held = task_with(json!({"ack_timeout_ms": 900_000}));
-    server.enrol("s", prefetch(1));
-    server.submit(from_ref(&held));
+    let held = task_with_retry(json!({"ack_timeout_ms": 900_000}));
+    server.open_and_subscribe("s", prefetch_subscription(1));
+    server.post_as_publisher(from_ref(&held));
     let mut stream = Stream::open(&server, "s");
     expect_attempt(&mut stream, &held, 1);
-    Stream::first(&server, "idle").skip_to("session.error");
+    Stream::open_first(&server, "idle").skip_to("session.error");
     expect_no_task(&server, &mut stream);
-    server.accept("s", &[ack(&held)]);
+    server.post_expecting_accepted("s", &[ack(&held)]);
     stream.skip_to("session.error");
 }
 
 #[test]
 fn prefetch_limits_each_stream_and_a_late_worker_gets_tasks() {
-    let (server, mut first) = queue(prefetch(2));
+    let (server, mut first) = start_with_queue(prefetch_subscription(2));
     let tasks = [(); 6].map(|()| task());
-    server.submit(&tasks);
+    server.post_as_publisher(&tasks);
     first.expect_tasks(&tasks[..2]);
     let mut second = Stream::open(&server, "s");
     second.expect_tasks(&tasks[2..4]);
-    assert_eq!(pending(&server, "attempts"), [1, 1, 1, 1, 0, 0]);
-    server.accept("s", &[ack(&tasks[2])]);
+    assert_eq!(pending_record_values(&server, "attempts"), [1, 1, 1, 1, 0, 0]);
+    server.post_expecting_accepted("s", &[ack(&tasks[2])]);
     second.expect_tasks(&tasks[4..5]);
     expect_no_task(&server, &mut first);
 }
 
 #[test]
 fn a_task_in_its_backoff_frees_its_slot() {
-    for filter in [with(tracked(), "max_in_flight", 1), prefetch(1)] {
-        let (server, mut stream) = queue(filter);
-        let slow =
-            |timeout| task_with(json!({"ack_timeout_ms": timeout, "backoff_ms": 600_000, "max_backoff_ms": 600_000}));
+    for filter in [with_member(tracked_subscription(), "max_in_flight", 1), prefetch_subscription(1)] {
+        let (server, mut stream) = start_with_queue(filter);
+        let slow = |timeout| {
+            task_with_retry(json!({"ack_timeout_ms": timeout, "backoff_ms": 600_000, "max_backoff_ms": 600_000}))
+        };
         let tasks = [slow(600_000), slow(10), task()];
-        server.submit(&tasks);
+        server.post_as_publisher(&tasks);
         stream.expect_tasks(&tasks[..1]);
-        server.accept("s", &[nack(&tasks[0], true)]);
+        server.post_expecting_accepted("s", &[nack(&tasks[0], true)]);
         stream.expect_tasks(&tasks[1..]);
     }
 }
 
 #[test]
 fn a_draining_worker_gets_no_new_task_and_returns_the_rest_without_an_attempt() {
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
-        server.enrol("s", prefetch(2));
-        let mut leaving = named(&server, "leaving");
+        server.open_and_subscribe("s", prefetch_subscription(2));
+        let mut leaving = open_worker_stream(&server, "leaving");
         // Two answers end its probation, so that it can hold two last attempts.
-        server.submit(&[task(), task()]);
-        (0..2).for_each(|_| server.accept("s", &[ack(&leaving.skip_to("task.submitted"))]));
-        let tasks = [(); 3].map(|()| task_with(json!({"max_attempts": 1})));
-        server.submit(&tasks);
+        server.post_as_publisher(&[task(), task()]);
+        (0..2).for_each(|_| server.post_expecting_accepted("s", &[ack(&leaving.skip_to("task.submitted"))]));
+        let tasks = [(); 3].map(|()| task_with_retry(json!({"max_attempts": 1})));
+        server.post_as_publisher(&tasks);
         leaving.expect_tasks(&tasks[..2]);
-        server.accept(
+        server.post_expecting_accepted(
             "s",
             &[event("session.heartbeat", json!({"worker_id": "leaving", "draining": true})), ack(&tasks[0])],
         );
         expect_no_task(&server, &mut leaving);
-        let mut staying = named(&server, "staying");
+        let mut staying = open_worker_stream(&server, "staying");
         expect_attempt(&mut staying, &tasks[2], 1);
-        server.accept("s", &[ack(&tasks[2])]);
+        server.post_expecting_accepted("s", &[ack(&tasks[2])]);
         drop(leaving);
         expect_attempt(&mut staying, &tasks[1], 1);
-        refused(&server.get("/aep/events?session_id=s&worker_id="), 400, "protocol_error");
+        expect_error_response(&server.get("/aep/events?session_id=s&worker_id="), 400, "protocol_error");
     });
 }
 
 #[test]
-fn a_poison_task_dies_alone_without_prefetch() {
-    let (server, mut stream) = queue(with(shared(), "max_in_flight", 16));
+fn only_the_poison_task_becomes_a_dead_letter_without_prefetch() {
+    let (server, mut stream) = start_with_queue(with_member(shared_subscription(), "max_in_flight", 16));
     let poison = task();
-    let innocent = [(); 15].map(|()| task_with(json!({"max_attempts": 1})));
-    server.submit(&[from_ref(&poison), &innocent].concat());
+    let innocent = [(); 15].map(|()| task_with_retry(json!({"max_attempts": 1})));
+    server.post_as_publisher(&[from_ref(&poison), &innocent].concat());
     expect_attempt(&mut stream, &poison, 1);
     expect_no_task(&server, &mut stream);
     // A stream that attached before the relay noticed the failure would rightly get another task first.
     let crash_and_restart = |stream: Stream| {
         drop(stream);
-        wait_until("no task is held", || pending(&server, "next_retry_at").iter().all(Value::is_null));
+        wait_until("no task is held", || pending_record_values(&server, "next_retry_at").iter().all(Value::is_null));
         Stream::open(&server, "s")
     };
     for attempt in 2..=3 {
@@ -236,7 +243,7 @@ fn a_poison_task_dies_alone_without_prefetch() {
     let mut stream = crash_and_restart(stream);
     for task in &innocent {
         expect_attempt(&mut stream, task, 1);
-        server.accept("s", &[ack(task)]);
+        server.post_expecting_accepted("s", &[ack(task)]);
     }
     let letters = server.get("/aep/api/dlq").json();
     assert_eq!((&letters["deadLettered"], &letters["records"][0]["original_event_id"]), (&json!(1), &poison["id"]));
@@ -246,85 +253,85 @@ fn a_poison_task_dies_alone_without_prefetch() {
 
 #[test]
 fn a_nack_of_an_earlier_attempt_is_ignored() {
-    let (server, mut stream) = queue(prefetch(1));
-    let sent = task_with(json!({"backoff_ms": 0}));
+    let (server, mut stream) = start_with_queue(prefetch_subscription(1));
+    let sent = task_with_retry(json!({"backoff_ms": 0}));
     let nack_of = |attempt: u32, retryable| {
         let mut nack = nack(&sent, retryable);
         nack["payload"]["attempt"] = attempt.into();
         nack
     };
-    server.submit(from_ref(&sent));
+    server.post_as_publisher(from_ref(&sent));
     expect_attempt(&mut stream, &sent, 1);
-    server.accept("s", &[nack_of(1, true)]);
+    server.post_expecting_accepted("s", &[nack_of(1, true)]);
     expect_attempt(&mut stream, &sent, 2);
-    server.accept("s", &[nack_of(1, true), nack_of(1, false)]);
+    server.post_expecting_accepted("s", &[nack_of(1, true), nack_of(1, false)]);
     expect_no_task(&server, &mut stream);
-    server.accept("s", &[nack_of(2, true)]);
+    server.post_expecting_accepted("s", &[nack_of(2, true)]);
     expect_attempt(&mut stream, &sent, 3);
 }
 
 #[test]
 fn the_same_filter_and_mode_update_the_options_also_across_a_restart() {
-    let (mut server, mut stream) = queue(tracked());
+    let (mut server, mut stream) = start_with_queue(tracked_subscription());
     let tasks = [(); 6].map(|()| task());
-    server.submit(&tasks[..1]);
+    server.post_as_publisher(&tasks[..1]);
     stream.expect_tasks(&tasks[..1]);
-    server.subscribe("s", &mut stream, with(shared(), "max_in_flight", 2));
-    server.submit(&tasks[1..]);
+    server.subscribe("s", &mut stream, with_member(shared_subscription(), "max_in_flight", 2));
+    server.post_as_publisher(&tasks[1..]);
     stream.expect_tasks(&tasks[1..2]);
-    server.enrol("s", with(shared(), "max_in_flight", 4));
+    server.open_and_subscribe("s", with_member(shared_subscription(), "max_in_flight", 4));
     stream.expect_tasks(&tasks[2..4]);
     let id = server.subscriptions()[0]["id"].clone();
-    server.crash();
+    server.crash_and_restart();
     let subscriptions = server.subscriptions();
     assert!(subscriptions.len() == 1 && subscriptions[0]["id"] == id, "{subscriptions:?}");
     let mut stream = Stream::open(&server, "s");
     stream.expect_tasks(&tasks[..4]);
     expect_no_task(&server, &mut stream);
-    server.enrol("s", tracked());
+    server.open_and_subscribe("s", tracked_subscription());
     stream.expect_tasks(&tasks[4..]);
-    assert_eq!(pending(&server, "attempts"), [1; 6]);
+    assert_eq!(pending_record_values(&server, "attempts"), [1; 6]);
 }
 
 #[test]
 fn invalid_options_are_rejected_and_change_nothing() {
-    let (server, mut stream) = queue(prefetch(1));
+    let (server, mut stream) = start_with_queue(prefetch_subscription(1));
     for (option, value) in [("prefetch", json!(0)), ("prefetch", json!("2")), ("ack_timeout_ms", json!(1.5))] {
-        server.enrol("s", with(tracked(), option, value));
-        let rejected = stream.event("subscription.rejected");
+        server.open_and_subscribe("s", with_member(tracked_subscription(), option, value));
+        let rejected = stream.expect_event("subscription.rejected");
         assert!(rejected["payload"]["error"]["message"].as_str().unwrap().starts_with(option), "{rejected}");
     }
-    assert_eq!(server.subscriptions()[0]["filter"], prefetch(1));
+    assert_eq!(server.subscriptions()[0]["filter"], prefetch_subscription(1));
 }
 
 #[test]
 fn a_restart_uses_no_attempt_however_late_the_worker_returns() {
-    for filter in [tracked(), shared()] {
-        let (mut server, mut stream) = queue(filter);
-        let sent = task_with(json!({"max_attempts": 1, "ack_timeout_ms": 600_000}));
-        server.submit(from_ref(&sent));
+    for filter in [tracked_subscription(), shared_subscription()] {
+        let (mut server, mut stream) = start_with_queue(filter);
+        let sent = task_with_retry(json!({"max_attempts": 1, "ack_timeout_ms": 600_000}));
+        server.post_as_publisher(from_ref(&sent));
         expect_attempt(&mut stream, &sent, 1);
-        assert!(server.term().success());
-        server.crash();
-        assert_eq!(pending(&server, "next_retry_at"), [Value::Null], "no timeout runs");
+        assert!(server.terminate().success());
+        server.crash_and_restart();
+        assert_eq!(pending_record_values(&server, "next_retry_at"), [Value::Null], "no timeout runs");
         expect_attempt(&mut Stream::open(&server, "s"), &sent, 1);
     }
 }
 
 #[test]
 fn a_named_worker_keeps_its_lease_across_a_restart_and_a_new_stream() {
-    let mut server = Server::plain();
-    server.enrol("s", prefetch(1));
+    let mut server = Server::start_default();
+    server.open_and_subscribe("s", prefetch_subscription(1));
     let tasks = [task(), task()];
-    let mut holder = named(&server, "holder");
-    server.submit(&tasks[..1]);
+    let mut holder = open_worker_stream(&server, "holder");
+    server.post_as_publisher(&tasks[..1]);
     holder.expect_tasks(&tasks[..1]);
-    assert!(server.term().success());
-    server.crash_into(|options| _ = options.env("AEP_SESSION_RECONNECT_TIME", "0.1"));
-    let mut other = named(&server, "other");
+    assert!(server.terminate().success());
+    server.crash_and_restart_with(|options| _ = options.env("AEP_SESSION_RECONNECT_TIME", "0.1"));
+    let mut other = open_worker_stream(&server, "other");
     expect_no_task(&server, &mut other);
-    let mut replaced = named(&server, "holder");
-    let holder = named(&server, "holder");
+    let mut replaced = open_worker_stream(&server, "holder");
+    let holder = open_worker_stream(&server, "holder");
     replaced.expect_end();
     expect_no_task(&server, &mut other);
     drop(holder);
@@ -334,27 +341,31 @@ fn a_named_worker_keeps_its_lease_across_a_restart_and_a_new_stream() {
 #[test]
 fn a_named_queue_keeps_its_id_backlog_and_dead_letters_when_its_filter_changes() {
     let mut server = Server::start(|options| _ = options.token("sesame"));
-    let mut stream = Stream::first(&server, "s");
-    let jobs = with(prefetch(1), "queue", "jobs");
+    let mut stream = Stream::open_first(&server, "s");
+    let jobs = with_member(prefetch_subscription(1), "queue", "jobs");
     // Workers of an earlier version, which give no name, reconnect during the deploy.
-    let ids = [prefetch(1), jobs.clone(), prefetch(1)].map(|filter| server.subscribe("s", &mut stream, filter));
+    let ids = [prefetch_subscription(1), jobs.clone(), prefetch_subscription(1)]
+        .map(|filter| server.subscribe("s", &mut stream, filter));
     for (member, value) in [("queue", json!(7)), ("queue", json!("")), ("delivery_mode", json!("replayable"))] {
-        server.enrol("s", with(jobs.clone(), member, value));
+        server.open_and_subscribe("s", with_member(jobs.clone(), member, value));
         assert!(
-            stream.event("subscription.rejected")["payload"]["error"]["message"].as_str().unwrap().starts_with("queue")
+            stream.expect_event("subscription.rejected")["payload"]["error"]["message"]
+                .as_str()
+                .unwrap()
+                .starts_with("queue")
         );
     }
     let tasks = [task(), task(), task()];
-    server.submit(&tasks);
-    server.accept("s", &[nack(&expect_attempt(&mut stream, &tasks[0], 1), false)]);
-    server.enrol("s", with(jobs, "types", "tool.call.requested"));
+    server.post_as_publisher(&tasks);
+    server.post_expecting_accepted("s", &[nack(&expect_attempt(&mut stream, &tasks[0], 1), false)]);
+    server.open_and_subscribe("s", with_member(jobs, "types", "tool.call.requested"));
     let mut resumed = Stream::resume(&server, "s", "unknown");
     expect_attempt(&mut resumed, &tasks[2], 1);
-    wait_until("the dead letter is stored", || server.stat("deadLettered") == 1);
+    wait_until("the dead letter is stored", || server.stats_count("deadLettered") == 1);
     for count in [3, 4] {
-        server.submit(&[task(), event("tool.call.requested", json!({}))]);
-        assert_eq!(pending(&server, "subscription_id"), vec![&*ids[0]; count]);
-        server.crash_into(|options| _ = options.token("sesame"));
+        server.post_as_publisher(&[task(), event("tool.call.requested", json!({}))]);
+        assert_eq!(pending_record_values(&server, "subscription_id"), vec![&*ids[0]; count]);
+        server.crash_and_restart_with(|options| _ = options.token("sesame"));
     }
     let letter = server.get("/aep/api/dlq").json()["records"][0]["id"].take();
     assert_eq!(

@@ -14,30 +14,30 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod absences;
 mod admin;
 mod backup;
 mod client;
-mod commands;
 mod crashes;
 mod data_commands;
 mod delivery;
 mod disk;
+mod dlq_command;
+mod dormant_sessions;
 mod envelope;
 mod example_worker;
 mod failover;
 mod fixtures;
 mod fleet;
+mod interoperability;
 mod leases;
-mod past;
 mod producers;
 mod races;
 mod releases;
-mod requests;
+mod request_errors;
 mod restarts;
 mod restore;
+mod stored_history;
 mod streams;
 mod subscriptions;
-mod wire;
 mod worker_failures;
 mod workers;

@@ -4,69 +4,78 @@ use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, ack, event, lines, nack, on_cores, task, tracked, with};
+use crate::client::{
+    Server, Stream, ack, event, nack, on_one_and_many_cores, task, to_ndjson, tracked_subscription, with_member,
+};
 use crate::support::wait_until;
 
-fn counts(server: &Server) -> Vec<Value> {
+fn pending_counts(server: &Server) -> Vec<Value> {
     server.subscriptions().iter().map(|subscription| subscription["pending"].clone()).collect()
 }
 
-fn task_one(source: &str) -> Value {
-    with(with(task(), "id", "1"), "source", source)
+fn task_with_id_1(source: &str) -> Value {
+    with_member(with_member(task(), "id", "1"), "source", source)
 }
 
 #[test]
 fn a_retried_post_is_delivered_once_even_after_an_ack_and_a_crash() {
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let mut server = Server::start(|options| _ = options.env("AEP_CORES", cores));
-        let mut stream = Stream::first(&server, "s");
-        server.subscribe("s", &mut stream, tracked());
+        let mut stream = Stream::open_first(&server, "s");
+        server.subscribe("s", &mut stream, tracked_subscription());
         let [sent, next] = [task(), task()];
-        (0..3).for_each(|_| server.submit(&[sent.clone(), sent.clone()]));
-        server.accept("s", &[sent.clone(), next.clone()]);
-        stream.expect(&[sent.clone(), next.clone()]);
-        server.accept("s", &[ack(&sent), ack(&next)]);
-        server.crash();
-        server.submit(from_ref(&sent));
-        assert_eq!(server.stat("pending"), 0);
-        server.submit(&[with(sent.clone(), "payload", 2), with(sent.clone(), "source", "agent:other")]);
-        assert_eq!(server.stat("pending"), 2, "other content is another event");
-        let body = lines(&[event("session.opened", json!({})), event("subscription.requested", tracked()), sent]);
-        server.post_with(&[("session_id", "t"), ("tenant_id", "t")], body);
-        assert_eq!(server.stat("pending"), 3, "another tenant gets its own copy");
+        (0..3).for_each(|_| server.post_as_publisher(&[sent.clone(), sent.clone()]));
+        server.post_expecting_accepted("s", &[sent.clone(), next.clone()]);
+        stream.expect_events(&[sent.clone(), next.clone()]);
+        server.post_expecting_accepted("s", &[ack(&sent), ack(&next)]);
+        server.crash_and_restart();
+        server.post_as_publisher(from_ref(&sent));
+        assert_eq!(server.stats_count("pending"), 0);
+        server.post_as_publisher(&[
+            with_member(sent.clone(), "payload", 2),
+            with_member(sent.clone(), "source", "agent:other"),
+        ]);
+        assert_eq!(server.stats_count("pending"), 2, "other content is another event");
+        let body = to_ndjson(&[
+            event("session.opened", json!({})),
+            event("subscription.requested", tracked_subscription()),
+            sent,
+        ]);
+        server.post_with_parameters(&[("session_id", "t"), ("tenant_id", "t")], body);
+        assert_eq!(server.stats_count("pending"), 3, "another tenant gets its own copy");
     });
 }
 
 #[test]
-fn an_event_is_new_again_after_the_window_or_when_memory_is_full() {
+fn deduplication_ends_after_its_window_or_when_memory_is_full() {
     let sent = [task()];
     for window in ["0", "0.2"] {
         let server = Server::start(|options| _ = options.env("AEP_SESSION_DEDUP_WINDOW", window));
-        server.enrol("s", tracked());
+        server.open_and_subscribe("s", tracked_subscription());
         wait_until("a second copy is delivered", || {
-            server.submit(&sent);
-            server.stat("pending") == 2
+            server.post_as_publisher(&sent);
+            server.stats_count("pending") == 2
         });
     }
     let server = Server::start(|options| _ = options.env("AEP_CORES", 1).env("AEP_SESSION_DEDUP_BYTES", 32 * 128));
-    server.enrol("s", tracked());
+    server.open_and_subscribe("s", tracked_subscription());
     let tasks = [(); 33].map(|()| task());
-    server.submit(&tasks);
-    server.submit(&tasks[1..]);
-    assert_eq!(server.stat("pending"), 33);
-    server.submit(&tasks[..1]);
-    assert_eq!(server.stat("pending"), 34);
+    server.post_as_publisher(&tasks);
+    server.post_as_publisher(&tasks[1..]);
+    assert_eq!(server.stats_count("pending"), 33);
+    server.post_as_publisher(&tasks[..1]);
+    assert_eq!(server.stats_count("pending"), 34);
     wait_until("it is logged", || server.stderr().contains("AEP_SESSION_DEDUP_BYTES"));
 }
 
 #[test]
-fn an_answer_concerns_only_one_sent_event_with_its_id() {
-    let server = Server::plain();
-    server.enrol("s", with(tracked(), "max_in_flight", 2));
-    let tasks = ["a", "b", "c", "d"].map(task_one);
-    server.submit(&tasks);
-    server.accept("s", &[ack(&tasks[0]), nack(&tasks[0], true)]);
-    assert_eq!(server.stat("pending"), 4, "nothing was sent");
+fn an_ack_or_nack_affects_only_one_sent_event_when_ids_are_shared() {
+    let server = Server::start_default();
+    server.open_and_subscribe("s", with_member(tracked_subscription(), "max_in_flight", 2));
+    let tasks = ["a", "b", "c", "d"].map(task_with_id_1);
+    server.post_as_publisher(&tasks);
+    server.post_expecting_accepted("s", &[ack(&tasks[0]), nack(&tasks[0], true)]);
+    assert_eq!(server.stats_count("pending"), 4, "nothing was sent");
     let mut stream = Stream::open(&server, "s");
     let mut expect = |source: &str| {
         let received = stream.skip_to("task.submitted");
@@ -74,55 +83,59 @@ fn an_answer_concerns_only_one_sent_event_with_its_id() {
         received["delivery"]["sequence"].clone()
     };
     let [a, b] = ["a", "b"].map(&mut expect);
-    server.accept("s", &[nack(&tasks[0], false)]);
+    server.post_expecting_accepted("s", &[nack(&tasks[0], false)]);
     let c = expect("c");
     let exact = |sequence| event("event.acknowledged", json!({"acknowledged_event_id": "1", "sequence": sequence}));
-    server.accept("s", &[exact(&c), exact(&c)]);
+    server.post_expecting_accepted("s", &[exact(&c), exact(&c)]);
     let d = expect("d");
     let sequences = || {
         let records = server.get("/aep/api/pending").json()["records"].clone();
         records.as_array().unwrap().iter().map(|record| record["sequence"].clone()).collect::<Vec<_>>()
     };
     assert_eq!(sequences(), [b, d.clone()]);
-    server.accept("s", &[ack(&tasks[1])]);
+    server.post_expecting_accepted("s", &[ack(&tasks[1])]);
     assert_eq!(sequences(), [d]);
     assert_eq!(server.get("/aep/api/dlq").json()["records"][0]["original_event"]["source"], "a");
-    server.accept("s", &[exact(&a)]);
-    assert_eq!((server.stat("pending"), server.stat("deadLettered")), (1, 0), "a late ack removes the dead letter");
+    server.post_expecting_accepted("s", &[exact(&a)]);
+    assert_eq!(
+        (server.stats_count("pending"), server.stats_count("deadLettered")),
+        (1, 0),
+        "a late ack removes the dead letter"
+    );
 }
 
 #[test]
 fn one_ack_settles_identical_copies() {
     let server = Server::start(|options| _ = options.env("AEP_SESSION_DEDUP_WINDOW", 0));
-    let mut stream = Stream::first(&server, "s");
-    server.subscribe("s", &mut stream, tracked());
-    let copies = [task_one("a"), task_one("a"), task_one("b")];
-    server.submit(&copies);
-    stream.expect(&copies);
-    server.accept("s", &[ack(&copies[0])]);
-    assert_eq!(server.stat("pending"), 1);
+    let mut stream = Stream::open_first(&server, "s");
+    server.subscribe("s", &mut stream, tracked_subscription());
+    let copies = [task_with_id_1("a"), task_with_id_1("a"), task_with_id_1("b")];
+    server.post_as_publisher(&copies);
+    stream.expect_events(&copies);
+    server.post_expecting_accepted("s", &[ack(&copies[0])]);
+    assert_eq!(server.stats_count("pending"), 1);
 }
 
 #[test]
-fn an_event_that_no_subscription_has_room_for_is_rejected_and_can_be_retried() {
-    on_cores(|cores| {
+fn an_event_is_rejected_when_all_subscriptions_are_full_and_can_be_retried() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| _ = options.env("AEP_CORES", cores).env("AEP_SESSION_MAX_PENDING", 2));
-        let mut stream = Stream::first(&server, "s");
-        let id = server.subscribe("s", &mut stream, tracked());
-        server.open("publisher");
+        let mut stream = Stream::open_first(&server, "s");
+        let id = server.subscribe("s", &mut stream, tracked_subscription());
+        server.open_session("publisher");
         let tasks = [task(), task(), task()];
         for session in ["publisher", "s"] {
-            let outcome = server.outcome(session, lines(&tasks));
+            let outcome = server.post_for_outcome(session, to_ndjson(&tasks));
             assert_eq!((&outcome["accepted"], &outcome["errors"][0]["event_index"]), (&json!(2), &json!(2)));
             let error = &outcome["errors"][0]["error"];
             assert_eq!((&error["code"], &error["retryable"]), (&json!("rate_limited"), &json!(true)));
             assert_eq!(error["details"]["full_subscriptions"], json!([{"subscription_id": id, "session_id": "s"}]));
         }
-        stream.expect(&tasks[..2]);
-        server.accept("s", &[ack(&tasks[0])]);
-        server.submit(&tasks);
-        stream.expect(&tasks[2..]);
-        assert_eq!((server.stat("pending"), server.stat("deadLettered")), (2, 0));
+        stream.expect_events(&tasks[..2]);
+        server.post_expecting_accepted("s", &[ack(&tasks[0])]);
+        server.post_as_publisher(&tasks);
+        stream.expect_events(&tasks[2..]);
+        assert_eq!((server.stats_count("pending"), server.stats_count("deadLettered")), (2, 0));
         assert_eq!(server.metric("session_queue_full", ""), 2);
         wait_until("it is logged", || server.stderr().contains(&format!("subscription {id} of session \"s\" is full")));
     });
@@ -130,24 +143,24 @@ fn an_event_that_no_subscription_has_room_for_is_rejected_and_can_be_retried() {
 
 #[test]
 fn a_full_subscription_is_named_gets_a_dead_letter_and_blocks_no_other() {
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| _ = options.env("AEP_CORES", cores).env("AEP_SESSION_MAX_PENDING", 2));
-        server.enrol("forgotten", tracked());
+        server.open_and_subscribe("forgotten", tracked_subscription());
         let id = server.subscriptions()[0]["id"].clone();
-        server.submit(&[task(), task()]);
-        server.enrol("forgotten", with(tracked(), "types", "task.submitted"));
-        server.enrol("other", tracked());
+        server.post_as_publisher(&[task(), task()]);
+        server.open_and_subscribe("forgotten", with_member(tracked_subscription(), "types", "task.submitted"));
+        server.open_and_subscribe("other", tracked_subscription());
         let sent = task();
         let full =
             json!([{"event_index": 0, "full_subscriptions": [{"subscription_id": id, "session_id": "forgotten"}]}]);
         let expected = json!({"accepted": 1, "rejected": 0, "errors": [], "overflowed": full});
-        assert_eq!(server.outcome("publisher", sent.to_string()), expected);
+        assert_eq!(server.post_for_outcome("publisher", sent.to_string()), expected);
         assert_eq!(
-            server.outcome("publisher", sent.to_string()),
-            with(expected, "duplicates", json!([{"event_index": 0}]))
+            server.post_for_outcome("publisher", sent.to_string()),
+            with_member(expected, "duplicates", json!([{"event_index": 0}]))
         );
-        server.accept("forgotten", &[ack(&sent)]);
-        assert_eq!(counts(&server), [2, 1, 1]);
+        server.post_expecting_accepted("forgotten", &[ack(&sent)]);
+        assert_eq!(pending_counts(&server), [2, 1, 1]);
         let letters = server.get("/aep/api/dlq?session_id=forgotten").json();
         assert_eq!((&letters["deadLettered"], &letters["records"][0]["subscription_id"]), (&json!(1), &id));
         assert_eq!(letters["records"][0]["error"]["message"], "too many pending");
@@ -157,44 +170,47 @@ fn a_full_subscription_is_named_gets_a_dead_letter_and_blocks_no_other() {
 
 #[test]
 fn dead_letters_are_logged_once_a_minute() {
-    let mut server = Server::plain();
-    server.enrol("s", tracked());
-    server.submit(&[(); 20].map(|()| with(task(), "expires_at", "2020-01-01T00:00:00Z")));
-    wait_until("all have expired", || server.stat("deadLettered") == 20);
-    assert!(server.term().success());
+    let mut server = Server::start_default();
+    server.open_and_subscribe("s", tracked_subscription());
+    server.post_as_publisher(&[(); 20].map(|()| with_member(task(), "expires_at", "2020-01-01T00:00:00Z")));
+    wait_until("all have expired", || server.stats_count("deadLettered") == 20);
+    assert!(server.terminate().success());
     assert_eq!(server.stderr().matches("became a dead letter").count(), 1, "{}", server.stderr());
 }
 
 #[test]
 fn the_response_names_duplicates() {
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
-        server.enrol("s", tracked());
-        server.open("publisher");
+        server.open_and_subscribe("s", tracked_subscription());
+        server.open_session("publisher");
         let [first, second] = [task(), task()];
-        assert_eq!(server.outcome("publisher", first.to_string()), json!({"accepted": 1, "rejected": 0, "errors": []}));
+        assert_eq!(
+            server.post_for_outcome("publisher", first.to_string()),
+            json!({"accepted": 1, "rejected": 0, "errors": []})
+        );
         let duplicates = json!([{"event_index": 0}, {"event_index": 2}]);
         let expected = json!({"accepted": 3, "rejected": 0, "errors": [], "duplicates": duplicates});
-        assert_eq!(server.outcome("publisher", lines(&[first, second.clone(), second])), expected);
+        assert_eq!(server.post_for_outcome("publisher", to_ndjson(&[first, second.clone(), second])), expected);
     });
 }
 
 #[test]
 fn a_dead_letters_event_is_delivered_when_it_is_posted_again() {
     for restarts in [false, true] {
-        let mut server = Server::plain();
-        server.enrol("s", tracked());
-        server.enrol("other", tracked());
+        let mut server = Server::start_default();
+        server.open_and_subscribe("s", tracked_subscription());
+        server.open_and_subscribe("other", tracked_subscription());
         let sent = task();
-        server.submit(from_ref(&sent));
-        server.accept("s", &[nack(&sent, false)]);
-        wait_until("it becomes a dead letter", || server.stat("deadLettered") == 1);
+        server.post_as_publisher(from_ref(&sent));
+        server.post_expecting_accepted("s", &[nack(&sent, false)]);
+        wait_until("it becomes a dead letter", || server.stats_count("deadLettered") == 1);
         if restarts {
-            server.crash();
+            server.crash_and_restart();
         }
         let original = server.get("/aep/api/dlq").json()["records"][0]["original_event"].clone();
-        (0..2).for_each(|_| server.submit(from_ref(&original)));
-        assert_eq!(counts(&server), [1, 1]);
+        (0..2).for_each(|_| server.post_as_publisher(from_ref(&original)));
+        assert_eq!(pending_counts(&server), [1, 1]);
     }
 }
 
@@ -202,37 +218,37 @@ fn a_dead_letters_event_is_delivered_when_it_is_posted_again() {
 fn an_event_that_was_redriven_and_acknowledged_is_a_duplicate() {
     for restarts in [false, true] {
         let mut server = Server::start(|options| _ = options.token("sesame"));
-        server.enrol("s", tracked());
+        server.open_and_subscribe("s", tracked_subscription());
         let sent = task();
-        server.submit(from_ref(&sent));
-        server.accept("s", &[nack(&sent, false)]);
-        wait_until("it becomes a dead letter", || server.stat("deadLettered") == 1);
+        server.post_as_publisher(from_ref(&sent));
+        server.post_expecting_accepted("s", &[nack(&sent, false)]);
+        wait_until("it becomes a dead letter", || server.stats_count("deadLettered") == 1);
         let letters = server.get("/aep/api/dlq").json();
         let path = format!("/aep/api/dlq/{}/redrive", letters["records"][0]["id"].as_str().unwrap());
         assert_eq!(server.request("POST", &path, &[], b"").status, 202);
         let mut stream = Stream::open(&server, "s");
         // The stream may first replay the original event, which is no longer an attempt.
         while stream.skip_to("task.submitted")["delivery"]["attempt"].is_null() {}
-        server.accept("s", &[ack(&sent)]);
+        server.post_expecting_accepted("s", &[ack(&sent)]);
         if restarts {
-            server.crash_into(|options| _ = options.token("sesame"));
+            server.crash_and_restart_with(|options| _ = options.token("sesame"));
         }
-        server.submit(from_ref(&sent));
-        assert_eq!((server.stat("pending"), server.stat("deadLettered")), (0, 0));
+        server.post_as_publisher(from_ref(&sent));
+        assert_eq!((server.stats_count("pending"), server.stats_count("deadLettered")), (0, 0));
     }
 }
 
 #[test]
-fn an_overflowed_event_is_delivered_when_it_is_posted_again_and_there_is_room() {
+fn an_overflowed_event_is_delivered_when_reposted_after_capacity_frees_up() {
     let server = Server::start(|options| _ = options.env("AEP_SESSION_MAX_PENDING", 1));
-    let mut stream = Stream::first(&server, "s");
-    server.subscribe("s", &mut stream, tracked());
+    let mut stream = Stream::open_first(&server, "s");
+    server.subscribe("s", &mut stream, tracked_subscription());
     let [first, second] = [task(), task()];
-    server.submit(from_ref(&first));
-    server.enrol("other", tracked());
-    assert!(server.outcome("publisher", second.to_string())["overflowed"].is_array());
+    server.post_as_publisher(from_ref(&first));
+    server.open_and_subscribe("other", tracked_subscription());
+    assert!(server.post_for_outcome("publisher", second.to_string())["overflowed"].is_array());
     stream.expect_tasks(from_ref(&first));
-    server.accept("s", &[ack(&first)]);
-    server.submit(from_ref(&second));
+    server.post_expecting_accepted("s", &[ack(&first)]);
+    server.post_as_publisher(from_ref(&second));
     stream.expect_tasks(&[second]);
 }

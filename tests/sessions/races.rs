@@ -5,27 +5,27 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, Told, ack, event, nack, on_cores, task, task_with};
+use crate::client::{Server, Stream, StreamMessage, ack, event, nack, on_one_and_many_cores, task, task_with_retry};
 use crate::support::wait_until;
 
 #[test]
-fn an_ack_a_nack_a_cancel_and_a_retry_have_one_outcome() {
-    on_cores(|cores| {
+fn racing_ack_nack_cancel_and_retry_produce_exactly_one_outcome() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
         const ROUNDS: u64 = 40;
         for _ in 0..ROUNDS {
-            let mut stream = Stream::join_or_first(&server, "s");
+            let mut stream = Stream::open_at_log_end(&server, "s");
             let filter = json!({"types": ["task.*"], "delivery_mode": "at_least_once"});
             let subscription = server.subscribe("s", &mut stream, filter);
-            let sent = task_with(json!({"ack_timeout_ms": 10, "backoff_ms": 0, "max_attempts": 2}));
-            server.accept("s", from_ref(&sent));
+            let sent = task_with_retry(json!({"ack_timeout_ms": 10, "backoff_ms": 0, "max_attempts": 2}));
+            server.post_expecting_accepted("s", from_ref(&sent));
             let cancel = event("subscription.cancelled", json!({"subscription_id": subscription}));
             thread::scope(|scope| {
                 for said in [ack(&sent), nack(&sent, false), cancel, ack(&sent)] {
                     let server = &server;
-                    scope.spawn(move || server.accept("s", from_ref(&said)));
+                    scope.spawn(move || server.post_expecting_accepted("s", from_ref(&said)));
                 }
             });
         }
@@ -42,22 +42,22 @@ fn an_ack_a_nack_a_cancel_and_a_retry_have_one_outcome() {
 }
 
 #[test]
-fn publishers_at_once_are_all_heard_and_each_in_its_order() {
-    on_cores(|cores| {
+fn concurrent_publishers_are_all_delivered_in_per_publisher_order() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let mut streams = ["a", "b"].map(|session| Stream::first(&server, session));
+        let mut streams = ["a", "b"].map(|session| Stream::open_first(&server, session));
         server.subscribe("b", &mut streams[1], json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
         let sent: Vec<Vec<Value>> = (0..6).map(|_| (0..60).map(|_| task()).collect()).collect();
         thread::scope(|scope| {
             for events in &sent {
                 let server = &server;
-                scope.spawn(move || events.chunks(7).for_each(|batch| server.accept("a", batch)));
+                scope.spawn(move || events.chunks(7).for_each(|batch| server.post_expecting_accepted("a", batch)));
             }
         });
         for stream in &mut streams {
-            let heard: Vec<Value> = (0..360).map(|_| stream.event("task.submitted")).collect();
+            let heard: Vec<Value> = (0..360).map(|_| stream.expect_event("task.submitted")).collect();
             let sequences: Vec<u64> =
                 heard.iter().map(|event| event["delivery"]["sequence"].as_u64().unwrap()).collect();
             assert!(sequences.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{sequences:?}");
@@ -75,39 +75,39 @@ fn an_untracked_stream_that_stops_reading_is_ended_and_misses_nothing_when_it_re
     let server = Server::start(|options| {
         options.env("AEP_MAX_BODY", 1 << 16);
     });
-    let mut slow = Stream::first(&server, "s");
+    let mut slow = Stream::open_first(&server, "s");
     let filler = "x".repeat(60_000);
     let sent: Vec<Value> = (0..400).map(|_| event("task.output", json!(filler))).collect();
     for event in &sent {
-        server.accept("s", from_ref(event));
+        server.post_expecting_accepted("s", from_ref(event));
     }
-    let last = slow.last_place();
+    let last = slow.read_to_last_event_id();
     let read = sent.iter().position(|event| event["id"] == *last).map_or(0, |at| at + 1);
     assert!(read < sent.len(), "it was cut");
     let mut resumed = Stream::resume(&server, "s", &last);
     let mut missing = sent.iter().map(|event| &event["id"]).collect::<Vec<_>>();
     while missing.len() > read {
-        match resumed.told() {
-            Told::Event { placed: true, data } => {
+        match resumed.expect_message() {
+            StreamMessage::Event { placed: true, data } => {
                 let event: Value = serde_json::from_str(&data).unwrap();
                 assert_eq!(*missing.remove(read), event["id"]);
             }
-            told => assert!(matches!(told, Told::Event { .. }), "{told:?}"),
+            told => assert!(matches!(told, StreamMessage::Event { .. }), "{told:?}"),
         }
     }
 }
 
 #[test]
-fn a_client_that_is_cut_again_and_again_sees_the_log_without_gap_or_repetition() {
-    on_cores(|cores| {
+fn a_repeatedly_disconnected_client_sees_the_log_without_gaps_or_duplicates() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
         let mut first = Stream::open(&server, "s");
-        let ready = first.event("session.ready");
+        let ready = first.expect_event("session.ready");
         server.subscribe("s", &mut first, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
         drop(first);
-        server.open("source");
+        server.open_session("source");
         let sent: Vec<Value> =
             (0..1500).map(|n| if n % 3 == 0 { event("tool.call.started", json!({})) } else { task() }).collect();
         let (own, foreign): (Vec<Value>, Vec<Value>) =
@@ -116,8 +116,8 @@ fn a_client_that_is_cut_again_and_again_sees_the_log_without_gap_or_repetition()
         let mut sequences = vec![1];
         let mut heard = Vec::new();
         thread::scope(|scope| {
-            scope.spawn(|| own.chunks(9).for_each(|batch| server.accept("s", batch)));
-            scope.spawn(|| foreign.chunks(7).for_each(|batch| server.accept("source", batch)));
+            scope.spawn(|| own.chunks(9).for_each(|batch| server.post_expecting_accepted("s", batch)));
+            scope.spawn(|| foreign.chunks(7).for_each(|batch| server.post_expecting_accepted("source", batch)));
             let mut random = 7u64;
             while heard.len() < 1501 {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -125,7 +125,7 @@ fn a_client_that_is_cut_again_and_again_sees_the_log_without_gap_or_repetition()
                 let until = 1501.min(heard.len() + (random >> 33) as usize % 150);
                 while heard.len() < until {
                     // What it has not acknowledged comes again each time, ahead of its place.
-                    let event = stream.next_placed();
+                    let event = stream.next_logged_event();
                     last = event["id"].as_str().unwrap().to_owned();
                     sequences.push(event["delivery"]["sequence"].as_u64().unwrap());
                     heard.push(event["id"].clone());

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, ack, event, task, tracked, with};
+use crate::client::{Server, Stream, ack, event, task, tracked_subscription, with_member};
 use crate::fleet::{Fleet, job};
 use crate::support::postgres::{Postgres, url};
-use crate::support::{require, scratch, wait_until};
+use crate::support::{require, scratch_path, wait_until};
 
 /// Each released commit, with its manual page for sessions and whether it has an example worker.
 const RELEASES: [(&str, &str, bool); 5] = [
@@ -21,22 +21,22 @@ const RELEASES: [(&str, &str, bool); 5] = [
 ];
 
 /// Returns a file as it was in a commit.
-fn released(commit: &str, path: &str) -> String {
+fn read_file_at_commit(commit: &str, path: &str) -> String {
     let show =
         Command::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "show", &format!("{commit}:{path}")]).output();
     let file = show.ok().filter(|show| show.status.success()).map(|show| String::from_utf8(show.stdout).unwrap());
-    require::present("the Git history", "git fetch --unshallow", file)
+    require::unwrap_or_explain("the Git history", "git fetch --unshallow", file)
 }
 
 /// Returns the page's code blocks that have this info string.
-fn blocks<'a>(page: &'a str, info: &str) -> impl Iterator<Item = &'a str> {
+fn code_blocks<'a>(page: &'a str, info: &str) -> impl Iterator<Item = &'a str> {
     let start = format!("{info}\n");
     page.split("```").skip(1).step_by(2).filter_map(move |block| block.strip_prefix(&start))
 }
 
 /// Runs a script from a manual against `server` instead of the default port, and returns its output.
 #[track_caller]
-fn run(script: &str, server: &Server) -> String {
+fn run_manual_script(script: &str, server: &Server) -> String {
     let script = script.replace("127.0.0.1:8787", &server.address().to_string());
     let output = Command::new("bash").args(["-c", &script]).env("no_proxy", "*").output().unwrap();
     assert!(output.status.success(), "{script}\n{output:?}");
@@ -74,16 +74,16 @@ curl() {
 "#;
 
 fn check_walkthrough(commit: &str, page: &str) {
-    let page = released(commit, page);
+    let page = read_file_at_commit(commit, page);
     let server = Server::start(|options| _ = options.token("sesame"));
-    let lines: Vec<_> = blocks(&page, "console sessions").next().unwrap().lines().collect();
-    let mut script = format!("events='{}'{PATIENT_CURL}", scratch("events").display());
+    let lines: Vec<_> = code_blocks(&page, "console sessions").next().unwrap().lines().collect();
+    let mut script = format!("events='{}'{PATIENT_CURL}", scratch_path("events").display());
     let mut shown: Vec<&str> = Vec::new();
     for step in lines.chunk_by(|_, next| !next.starts_with("$ ")) {
         script += &format!("shown={}; {}; echo\n", step.len() - 1, &step[0][2..]);
         shown.extend(&step[1..]);
     }
-    let printed = run(&script, &server);
+    let printed = run_manual_script(&script, &server);
     let printed: Vec<_> = printed.lines().filter(|line| !line.is_empty()).collect();
     assert_eq!(printed.len(), shown.len(), "{commit}: {printed:#?}");
     for (printed, shown) in printed.into_iter().zip(shown) {
@@ -101,9 +101,9 @@ fn the_walkthrough_of_each_release_prints_what_its_manual_shows() {
 }
 
 /// Writes a release's example worker to a new file, and returns its path.
-fn released_worker(commit: &str) -> String {
-    let path = scratch("worker.py");
-    fs::write(&path, released(commit, "docs/examples/worker.py")).unwrap();
+fn write_released_worker(commit: &str) -> String {
+    let path = scratch_path("worker.py");
+    fs::write(&path, read_file_at_commit(commit, "docs/examples/worker.py")).unwrap();
     path.display().to_string()
 }
 
@@ -112,7 +112,7 @@ fn jobs(prefix: &str, count: usize) -> Vec<Value> {
 }
 
 /// Stops the workers, and returns the sorted names of the jobs that they have printed.
-fn finished_jobs(fleet: &mut Fleet) -> Vec<String> {
+fn stop_and_collect_jobs(fleet: &mut Fleet) -> Vec<String> {
     let mut done = Vec::new();
     for mut worker in fleet.workers.drain(..) {
         worker.kill().unwrap();
@@ -128,39 +128,39 @@ fn check_workers(commits: &[&str]) {
     let mut fleet = Fleet::start(&[]);
     let mut expected = vec!["sweep".to_owned()];
     for commit in commits {
-        let worker = released_worker(commit);
+        let worker = write_released_worker(commit);
         fleet.spawn(&[&worker]);
     }
     let (commit, page, _) = RELEASES.into_iter().find(|(commit, ..)| *commit == commits[0]).unwrap();
-    let page = released(commit, page);
-    let producer = blocks(&page, "sh").find(|block| block.contains("session_id=boss")).unwrap();
-    let outcome: Value = serde_json::from_str(&run(producer, &fleet.server)).unwrap();
+    let page = read_file_at_commit(commit, page);
+    let producer = code_blocks(&page, "sh").find(|block| block.contains("session_id=boss")).unwrap();
+    let outcome: Value = serde_json::from_str(&run_manual_script(producer, &fleet.server)).unwrap();
     assert_eq!(outcome, json!({"accepted": 2, "rejected": 0, "errors": []}));
 
     // The workers reject a task without a job.
-    fleet.server.submit(&[with(task(), "delivery", json!({"retry": {"backoff_ms": 0}}))]);
+    fleet.server.post_as_publisher(&[with_member(task(), "delivery", json!({"retry": {"backoff_ms": 0}}))]);
     for phase in ["first", "cut", "restart"] {
         match phase {
             "cut" => {
-                fleet.cut_connections();
-                wait_until("the streams end", || fleet.streams() == 0);
+                fleet.disconnect_workers();
+                wait_until("the streams end", || fleet.open_stream_count() == 0);
             }
             "restart" => fleet.restart_relay(),
             _ => {}
         }
         let tasks = jobs(phase, 40);
-        fleet.server.submit(&tasks);
+        fleet.server.post_as_publisher(&tasks);
         expected.extend(tasks.iter().map(|task| task["payload"]["do"].as_str().unwrap().to_owned()));
         fleet.restore_connections();
         wait_until("the tasks are done", || {
-            (fleet.server.stat("pending"), fleet.server.stat("deadLettered")) == (0, 1)
+            (fleet.server.stats_count("pending"), fleet.server.stats_count("deadLettered")) == (0, 1)
         });
         // The relay answers an ack after its commit. This request waits for a later commit.
-        fleet.server.accept("worker", &[ack(&tasks[0])]);
+        fleet.server.post_expecting_accepted("worker", &[ack(&tasks[0])]);
     }
     assert_eq!(fleet.server.subscriptions().len(), 1);
     expected.sort();
-    assert_eq!(finished_jobs(&mut fleet), expected, "{commits:?}");
+    assert_eq!(stop_and_collect_jobs(&mut fleet), expected, "{commits:?}");
 }
 
 #[test]
@@ -175,39 +175,39 @@ fn the_worker_and_producer_of_each_release_run_every_task_once() {
 
 #[test]
 #[ignore = "needs Python and the Git history"]
-fn released_workers_that_do_not_resume_run_a_long_task_once_through_three_cuts() {
+fn released_workers_without_resume_run_a_long_task_once_across_three_disconnects() {
     for commit in ["282b774", "5752bb7"] {
         let mut fleet = Fleet::start(&[]);
-        let worker = released(commit, "docs/examples/worker.py");
+        let worker = read_file_at_commit(commit, "docs/examples/worker.py");
         fs::write(fleet.server.directory().join("worker.py"), worker).unwrap();
         fleet.examples = fleet.server.directory().display().to_string();
         (0..2).for_each(|_| fleet.add_worker());
-        wait_until("the workers connect", || fleet.streams() == 2);
+        wait_until("the workers connect", || fleet.open_stream_count() == 2);
         let tasks = [job(if commit == "282b774" { "long" } else { "checked" })];
-        fleet.server.submit(&tasks);
-        wait_until("the task starts", || fleet.runs().len() == 1);
+        fleet.server.post_as_publisher(&tasks);
+        wait_until("the task starts", || fleet.task_runs().len() == 1);
         for _ in 0..3 {
-            fleet.cut_connections();
-            wait_until("the streams end", || fleet.streams() == 0);
+            fleet.disconnect_workers();
+            wait_until("the streams end", || fleet.open_stream_count() == 0);
             fleet.restore_connections();
-            wait_until("the workers reconnect", || fleet.streams() == 2);
+            wait_until("the workers reconnect", || fleet.open_stream_count() == 2);
         }
         if commit == "5752bb7" {
             // This worker would abandon the task if it were told that its lease is lost.
             fleet.await_renewals(&tasks[0]);
         }
         fleet.finish_long_tasks();
-        fleet.expect_each_once(&tasks);
+        fleet.expect_each_task_ran_once(&tasks);
         assert_eq!(fleet.server.metric("session_retries", ""), 0);
     }
 }
 
-fn queue(max_in_flight: u32) -> Value {
-    with(with(tracked(), "distribution", "shared"), "max_in_flight", max_in_flight)
+fn shared_queue_subscription(max_in_flight: u32) -> Value {
+    with_member(with_member(tracked_subscription(), "distribution", "shared"), "max_in_flight", max_in_flight)
 }
 
-fn cancel(server: &Server, id: &str) {
-    server.accept("s", &[event("subscription.cancelled", json!({"subscription_id": id}))]);
+fn cancel_subscription(server: &Server, id: &str) {
+    server.post_expecting_accepted("s", &[event("subscription.cancelled", json!({"subscription_id": id}))]);
 }
 
 /// The manual of ae8b413 changes options this way.
@@ -215,30 +215,30 @@ fn cancel(server: &Server, id: &str) {
 fn a_queue_survives_until_each_of_its_ids_is_cancelled() {
     for (cancelled, restarts) in [(0, false), (0, true), (1, false), (1, true)] {
         let mut server = Server::start(|options| _ = options.token("sesame"));
-        let mut stream = Stream::first(&server, "s");
-        let options = [queue(16), queue(32)];
+        let mut stream = Stream::open_first(&server, "s");
+        let options = [shared_queue_subscription(16), shared_queue_subscription(32)];
         let ids = options.clone().map(|options| server.subscribe("s", &mut stream, options));
         assert_ne!(ids[0], ids[1]);
         // Workers of both versions reconnect during a deploy.
         assert_eq!(options.clone().map(|options| server.subscribe("s", &mut stream, options)), ids);
         drop(stream);
         let tasks = [task(), task()];
-        server.submit(&tasks[..1]);
+        server.post_as_publisher(&tasks[..1]);
         let restart = |server: &mut Server| {
             if restarts {
-                server.crash_into(|options| _ = options.token("sesame"));
+                server.crash_and_restart_with(|options| _ = options.token("sesame"));
             }
         };
         restart(&mut server);
-        (0..2).for_each(|_| cancel(&server, &ids[cancelled]));
+        (0..2).for_each(|_| cancel_subscription(&server, &ids[cancelled]));
         restart(&mut server);
-        server.submit(&tasks[1..]);
+        server.post_as_publisher(&tasks[1..]);
         let left: Vec<_> =
             server.subscriptions().iter().map(|one| (one["id"].clone(), one["filter"].clone())).collect();
         assert_eq!(left, [(json!(ids[1 - cancelled]), options[1 - cancelled].clone())]);
         Stream::open(&server, "s").expect_tasks(&tasks);
-        cancel(&server, &ids[1 - cancelled]);
-        assert_eq!((server.subscriptions().len(), server.stat("deadLettered")), (0, 2));
+        cancel_subscription(&server, &ids[1 - cancelled]);
+        assert_eq!((server.subscriptions().len(), server.stats_count("deadLettered")), (0, 2));
     }
 }
 
@@ -254,27 +254,27 @@ fn superseded_ids_survive_restarts_on_postgresql() {
         server
     };
     let mut server = start();
-    let mut stream = Stream::first(&server, "s");
-    let ids = [1, 2, 3].map(|limit| server.subscribe("s", &mut stream, queue(limit)));
+    let mut stream = Stream::open_first(&server, "s");
+    let ids = [1, 2, 3].map(|limit| server.subscribe("s", &mut stream, shared_queue_subscription(limit)));
     drop(stream);
-    server.submit(&[task()]);
+    server.post_as_publisher(&[task()]);
     // Each step gives the id that it cancels and the id that is current afterwards.
     for (cancelled, current) in [(0, Some(2)), (2, Some(1)), (1, None)] {
-        assert!(server.term().success());
+        assert!(server.terminate().success());
         server = start();
-        cancel(&server, &ids[cancelled]);
+        cancel_subscription(&server, &ids[cancelled]);
         let left: Vec<_> = server.subscriptions().iter().map(|one| one["id"].clone()).collect();
         assert_eq!(left, Vec::from_iter(current.map(|index: usize| json!(ids[index]))));
-        assert_eq!(server.stat("pending"), u64::from(current.is_some()));
+        assert_eq!(server.stats_count("pending"), u64::from(current.is_some()));
     }
-    assert_eq!(postgres.admin("plain", "SELECT count(*) FROM delivery_subscription"), "0");
+    assert_eq!(postgres.run_as_superuser("plain", "SELECT count(*) FROM delivery_subscription"), "0");
 }
 
 #[test]
 fn deleting_a_superseded_id_keeps_the_queue_and_deleting_the_listed_id_ends_it() {
     let server = Server::start(|options| _ = options.token("sesame"));
-    let mut stream = Stream::first(&server, "s");
-    let ids = [1, 2, 3].map(|limit| server.subscribe("s", &mut stream, queue(limit)));
+    let mut stream = Stream::open_first(&server, "s");
+    let ids = [1, 2, 3].map(|limit| server.subscribe("s", &mut stream, shared_queue_subscription(limit)));
     let delete = |id: &str| server.request("DELETE", &format!("/aep/api/subscriptions/{id}"), &[], b"").status;
     assert_eq!((delete(&ids[0]), delete(&ids[0]), server.subscriptions().len()), (204, 404, 1));
     assert_eq!((delete(&ids[2]), delete(&ids[1]), server.subscriptions().len()), (204, 404, 0));
@@ -283,12 +283,13 @@ fn deleting_a_superseded_id_keeps_the_queue_and_deleting_the_listed_id_ends_it()
 /// The manual of 282b774 changes options this way.
 #[test]
 fn a_queue_with_prefetch_keeps_its_id_and_ends_with_one_cancellation() {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
-    let first = server.subscribe("s", &mut stream, queue(16));
-    let ids = [1, 2].map(|prefetch| server.subscribe("s", &mut stream, with(tracked(), "prefetch", prefetch)));
-    cancel(&server, &first);
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
+    let first = server.subscribe("s", &mut stream, shared_queue_subscription(16));
+    let ids = [1, 2]
+        .map(|prefetch| server.subscribe("s", &mut stream, with_member(tracked_subscription(), "prefetch", prefetch)));
+    cancel_subscription(&server, &first);
     assert_eq!((&ids[0], server.subscriptions().len()), (&ids[1], 1));
-    cancel(&server, &ids[0]);
+    cancel_subscription(&server, &ids[0]);
     assert!(server.subscriptions().is_empty());
 }

@@ -6,31 +6,34 @@ use rusqlite::Connection;
 use rusqlite::types::Value as Column;
 use serde_json::json;
 
-use crate::client::{Server, Stream, ack, event, refused, task, tracked, with};
+use crate::client::{Server, Stream, ack, event, expect_error_response, task, tracked_subscription, with_member};
 use crate::support::wait_until;
 
 #[test]
 fn a_restart_keeps_status_cursor_and_sequence() {
     for is_clean in [true, false] {
-        let mut server = Server::plain();
-        let mut stream = Stream::first(&server, "s");
-        server.subscribe("s", &mut stream, tracked());
-        server.accept("closed", &[event("session.opened", json!({})), event("session.closed", json!({}))]);
-        server.accept("opened", &[event("session.opened", json!({"heartbeat_interval_ms": 2000}))]);
+        let mut server = Server::start_default();
+        let mut stream = Stream::open_first(&server, "s");
+        server.subscribe("s", &mut stream, tracked_subscription());
+        server.post_expecting_accepted(
+            "closed",
+            &[event("session.opened", json!({})), event("session.closed", json!({}))],
+        );
+        server.post_expecting_accepted("opened", &[event("session.opened", json!({"heartbeat_interval_ms": 2000}))]);
         let sent = [task(), task()];
-        server.submit(&sent);
-        server.accept("s", &sent.each_ref().map(ack));
+        server.post_as_publisher(&sent);
+        server.post_expecting_accepted("s", &sent.each_ref().map(ack));
         let before = server.subscriptions();
         assert_eq!(before[0]["last_sequence"], 4);
         if is_clean {
-            assert!(server.term().success());
+            assert!(server.terminate().success());
         }
-        server.crash();
+        server.crash_and_restart();
         assert_eq!(server.subscriptions(), before);
-        refused(&server.get("/aep/events?session_id=closed"), 410, "session_closed");
-        let ready = Stream::open(&server, "opened").event("session.ready");
+        expect_error_response(&server.get("/aep/events?session_id=closed"), 410, "session_closed");
+        let ready = Stream::open(&server, "opened").expect_event("session.ready");
         assert_eq!(ready["payload"]["capabilities"]["heartbeat_interval_ms"], 2000);
-        server.accept("publisher", &[task()]);
+        server.post_expecting_accepted("publisher", &[task()]);
         // The new `session.ready` is number 5. A crash skips the numbers that untracked events may have had.
         let next = server.subscriptions()[0]["last_sequence"].as_u64().unwrap();
         assert!(if is_clean { next == 6 } else { next > 6 }, "{next}");
@@ -39,29 +42,29 @@ fn a_restart_keeps_status_cursor_and_sequence() {
 
 #[test]
 fn the_replay_window_holds_across_a_restart_and_spares_pending_events() {
-    let mut server = Server::plain();
-    let replayable = with(tracked(), "delivery_mode", "replayable");
-    let mut stream = Stream::first(&server, "s");
+    let mut server = Server::start_default();
+    let replayable = with_member(tracked_subscription(), "delivery_mode", "replayable");
+    let mut stream = Stream::open_first(&server, "s");
     server.subscribe("s", &mut stream, replayable.clone());
     let sent = [(); 4].map(|()| task());
-    server.submit(&sent);
-    let cursors = sent.each_ref().map(|_| stream.event("task.submitted")["delivery"]["cursor"].clone());
-    server.accept("s", &[0, 2, 3].map(|n| ack(&sent[n])));
+    server.post_as_publisher(&sent);
+    let cursors = sent.each_ref().map(|_| stream.expect_event("task.submitted")["delivery"]["cursor"].clone());
+    server.post_expecting_accepted("s", &[0, 2, 3].map(|n| ack(&sent[n])));
     server.kill();
     let file = Connection::open(server.directory().join("delivery.db")).unwrap();
     file.execute("UPDATE event SET arrived_at_ms = arrived_at_ms - 30 * 86400000 WHERE sequence <= 5", []).unwrap();
-    server.crash();
+    server.crash_and_restart();
     let mut stream = Stream::resume(&server, "s", sent[0]["id"].as_str().unwrap());
     stream.expect_tasks(&[sent[1].clone(), sent[3].clone()]);
-    server.enrol("s", with(replayable, "from_cursor", cursors[0].clone()));
+    server.open_and_subscribe("s", with_member(replayable, "from_cursor", cursors[0].clone()));
     assert_eq!(stream.skip_to("subscription.rejected")["payload"]["error"]["details"]["earliest_cursor"], cursors[2]);
     let old = || file.query_row("SELECT count(*) FROM event WHERE sequence <= 5", [], |row| row.get::<_, u32>(0));
     wait_until("only the pending event is left", || old().unwrap() == 1);
 }
 
 /// Returns a stopped relay whose data directory is a copy of the fixture of that release.
-pub fn stopped_with(release: &str) -> Server {
-    let mut server = Server::plain();
+pub fn stopped_relay_with_fixture(release: &str) -> Server {
+    let mut server = Server::start_default();
     server.kill();
     fs::remove_dir_all(server.directory()).unwrap();
     fs::create_dir(server.directory()).unwrap();
@@ -77,8 +80,8 @@ pub fn stopped_with(release: &str) -> Server {
 /// In tenant `acme`, the tasks `t1` to `t4` went to two sessions. `worker` (`at_least_once`) acknowledged `t1` and
 /// rejected `t2` for good. `audit` (`replayable`) acknowledged all four. `t4` has 2,000 bytes of payload.
 #[test]
-fn a_data_directory_of_the_first_release_opens_whole() {
-    let mut server = stopped_with("0d44905");
+fn a_data_directory_of_the_first_release_loads_without_data_loss() {
+    let mut server = stopped_relay_with_fixture("0d44905");
     let file = Connection::open(server.directory().join("delivery.db")).unwrap();
     // Moves the history into the replay window, whenever this test runs.
     file.execute("UPDATE event SET arrived_at_ms = unixepoch() * 1000", []).unwrap();
@@ -89,11 +92,14 @@ fn a_data_directory_of_the_first_release_opens_whole() {
         file.prepare(query).unwrap().query_map([], columns).unwrap().map(Result::unwrap).collect::<Vec<Vec<Column>>>()
     };
     let before = events();
-    server.crash_into(|options| _ = options.token("sesame"));
+    server.crash_and_restart_with(|options| _ = options.token("sesame"));
     assert_eq!(events(), before);
-    assert_eq!((server.subscriptions().len(), server.stat("pending"), server.stat("deadLettered")), (2, 2, 1));
+    assert_eq!(
+        (server.subscriptions().len(), server.stats_count("pending"), server.stats_count("deadLettered")),
+        (2, 2, 1)
+    );
     Stream::resume(&server, "audit", "t1").expect_tasks(&["t2", "t3", "t4"].map(|id| json!({"id": id})));
-    let mut worker = Stream::with(&server, &[("session_id", "worker"), ("tenant_id", "acme")], &[]);
+    let mut worker = Stream::open_with(&server, &[("session_id", "worker"), ("tenant_id", "acme")], &[]);
     assert_eq!(worker.skip_to("task.submitted")["id"], "t3");
     assert_eq!(worker.skip_to("task.submitted")["payload"], "é".repeat(1000));
     let letter = server.get("/aep/api/dlq").json()["records"][0]["id"].as_str().unwrap().to_owned();
@@ -108,8 +114,8 @@ fn a_data_directory_of_the_first_release_opens_whole() {
 /// six. `absent` had timed out, and has two subscriptions that differ only in their options. One of them has a
 /// `prefetch` that is not a number. `t4` has 2,000 bytes of payload.
 #[test]
-fn a_data_directory_with_schema_2_opens_whole() {
-    let mut server = stopped_with("ae8b413");
+fn a_data_directory_with_schema_2_loads_without_data_loss() {
+    let mut server = stopped_relay_with_fixture("ae8b413");
     let file = Connection::open(server.directory().join("delivery.db")).unwrap();
     // Makes the recorded times recent, whenever this test runs.
     file.execute_batch(
@@ -127,9 +133,9 @@ fn a_data_directory_with_schema_2_opens_whole() {
         })
     };
     let before = rows();
-    server.crash_into(|options| _ = options.token("sesame"));
+    server.crash_and_restart_with(|options| _ = options.token("sesame"));
     assert_eq!(rows(), before);
-    assert_eq!((server.subscriptions().len(), server.stat("pending")), (4, 16));
+    assert_eq!((server.subscriptions().len(), server.stats_count("pending")), (4, 16));
     let tasks = |ids: &[&str]| ids.iter().map(|id| json!({"id": id})).collect::<Vec<_>>();
     Stream::resume(&server, "audit", "t1").expect_tasks(&tasks(&["t2", "t3", "t4", "t5", "t6"]));
 
@@ -141,7 +147,7 @@ fn a_data_directory_with_schema_2_opens_whole() {
     assert_eq!(letters["deadLettered"], 1);
     let redrive = format!("/aep/api/dlq/{}/redrive", letters["records"][0]["id"].as_str().unwrap());
     assert_eq!(server.request("POST", &redrive, &[], b"").status, 202);
-    server.accept("worker", &tasks(&["t4", "t5"]).iter().map(ack).collect::<Vec<_>>());
+    server.post_expecting_accepted("worker", &tasks(&["t4", "t5"]).iter().map(ack).collect::<Vec<_>>());
     worker.expect_tasks(&tasks(&["t6", "t2"]));
 
     Stream::open(&server, "absent").expect_tasks(&tasks(&["t1", "t1", "t2"]));

@@ -5,58 +5,61 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, Told, ack, event, task};
-use crate::data_commands::{expect_refusal, printed};
-use crate::support::postgres::{Postgres, find, psql, url};
+use crate::client::{Server, Stream, StreamMessage, ack, event, task};
+use crate::data_commands::{expect_failure, expect_success_output};
+use crate::support::postgres::{Postgres, find_postgres_program, psql, url};
 use crate::support::wait_until;
 
 const MODES: [&str; 2] = ["at_least_once", "replayable"];
 
 /// Returns the manual's statement that starts with `start`.
-fn statement(page: &str, start: &str) -> String {
+fn statement_from_manual(page: &str, start: &str) -> String {
     let text = fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let rest = &text[text.find(start).unwrap_or_else(|| panic!("{page} lacks {start}"))..];
     rest[..rest.find(';').unwrap()].to_owned()
 }
 
 /// Opens one session for each mode, named after it.
-fn subscribe(server: &Server) {
+fn subscribe_in_each_mode(server: &Server) {
     for mode in MODES {
         let filter = json!({"types": ["task.*"], "delivery_mode": mode});
-        server.subscribe(mode, &mut Stream::first(server, mode), filter);
+        server.subscribe(mode, &mut Stream::open_first(server, mode), filter);
     }
 }
 
 /// Delivers and acknowledges tasks. Returns each session's last task, and a `session.ready` whose id has its cursor.
-fn work(server: &Server) -> [(Value, Value); 2] {
-    let streams = MODES.map(|mode| (mode, Stream::join(server, mode)));
+fn deliver_and_ack_tasks(server: &Server) -> [(Value, Value); 2] {
+    let streams = MODES.map(|mode| (mode, Stream::open_additional(server, mode)));
     let tasks = [task(), task(), task()];
-    server.submit(&tasks);
+    server.post_as_publisher(&tasks);
     streams.map(|(mode, mut stream)| {
         let [.., last] = [(); 3].map(|()| stream.skip_to("task.submitted"));
-        server.accept(mode, &tasks.each_ref().map(ack));
+        server.post_expecting_accepted(mode, &tasks.each_ref().map(ack));
         (last, Stream::open(server, mode).skip_to("session.ready"))
     })
 }
 
 /// Submits more tasks than were lost, and resumes each session in every way from the lost position.
 /// `may_be_ahead` is set if the lost position can lie beyond the end of the log, where no replay can start.
-fn expect_notices(server: &Server, lost: &[(Value, Value); 2], may_be_ahead: bool) {
+fn expect_data_loss_notices(server: &Server, lost: &[(Value, Value); 2], may_be_ahead: bool) {
     let new: Vec<_> = (0..20).map(|_| task()).collect();
-    server.submit(&new);
+    server.post_as_publisher(&new);
     for (mode, (last, ready)) in MODES.into_iter().zip(lost) {
         for id in [&last["id"], &ready["id"]] {
             let mut stream = Stream::resume(server, mode, id.as_str().unwrap());
-            let first = stream.told();
-            assert!(matches!(&first, Told::Comment(text) if text.starts_with("replay-exhausted")), "{mode}: {first:?}");
+            let first = stream.expect_message();
+            assert!(
+                matches!(&first, StreamMessage::Comment(text) if text.starts_with("replay-exhausted")),
+                "{mode}: {first:?}"
+            );
             new.iter().for_each(|task| assert_eq!(stream.skip_to("task.submitted")["id"], task["id"]));
         }
-        let mut stream = Stream::join(server, mode);
+        let mut stream = Stream::open_additional(server, mode);
         let filter = json!({"types": ["task.*"], "delivery_mode": mode, "from_cursor": last["delivery"]["cursor"]});
-        server.accept(mode, &[event("subscription.requested", filter)]);
+        server.post_expecting_accepted(mode, &[event("subscription.requested", filter)]);
         let is_end = |event: &Value| event["type"] == "event.replayed" || event["type"] == "subscription.rejected";
-        let mut events = std::iter::repeat_with(|| stream.told()).filter_map(|told| match told {
-            Told::Event { data, .. } => serde_json::from_str(&data).ok(),
+        let mut events = std::iter::repeat_with(|| stream.expect_message()).filter_map(|told| match told {
+            StreamMessage::Event { data, .. } => serde_json::from_str(&data).ok(),
             _ => None,
         });
         let end = events.find(is_end).unwrap();
@@ -69,7 +72,7 @@ fn expect_notices(server: &Server, lost: &[(Value, Value); 2], may_be_ahead: boo
 }
 
 fn back_up(server: &Server, copy: &str) {
-    printed(server.directory(), &["backup", copy]);
+    expect_success_output(server.directory(), &["backup", copy]);
 }
 
 fn copy_file(server: &Server, copy: &str) {
@@ -87,20 +90,20 @@ fn put_file_back(server: &Server, copy: &str) {
 
 /// Saves a stopped relay's database. Then, `rounds` times, does more work, kills the relay and restores the copy.
 fn restore_sqlite(save: fn(&Server, &str), rounds: usize, restore: impl Fn(&Server, &str)) {
-    let mut server = Server::plain();
+    let mut server = Server::start_default();
     let copy = server.directory().join("copy").to_str().unwrap().to_owned();
-    subscribe(&server);
-    assert!(server.term().success());
+    subscribe_in_each_mode(&server);
+    assert!(server.terminate().success());
     save(&server, &copy);
-    server.crash();
+    server.crash_and_restart();
     let mut lost = None;
     for _ in 0..rounds {
-        lost = Some(work(&server));
+        lost = Some(deliver_and_ack_tasks(&server));
         server.kill();
         restore(&server, &copy);
-        server.crash();
+        server.crash_and_restart();
     }
-    expect_notices(&server, &lost.unwrap(), rounds > 1);
+    expect_data_loss_notices(&server, &lost.unwrap(), rounds > 1);
 }
 
 #[test]
@@ -112,7 +115,9 @@ fn a_backup_that_is_copied_back_by_hand_reuses_no_cursor() {
 fn a_backup_or_a_file_copy_reuses_no_cursor_however_often_it_is_restored() {
     for save in [back_up, copy_file] {
         for rounds in [1, 2] {
-            restore_sqlite(save, rounds, |server, copy| _ = printed(server.directory(), &["restore", copy]));
+            restore_sqlite(save, rounds, |server, copy| {
+                _ = expect_success_output(server.directory(), &["restore", copy])
+            });
         }
     }
 }
@@ -121,7 +126,7 @@ fn a_backup_or_a_file_copy_reuses_no_cursor_however_often_it_is_restored() {
 fn a_data_directory_that_is_restored_onto_itself_reuses_no_cursor() {
     restore_sqlite(copy_file, 1, |server, copy| {
         put_file_back(server, copy);
-        printed(server.directory(), &["restore", server.directory().to_str().unwrap()]);
+        expect_success_output(server.directory(), &["restore", server.directory().to_str().unwrap()]);
     });
 }
 
@@ -137,14 +142,14 @@ fn a_file_copy_reuses_no_cursor_after_the_sql_statement_of_0_3_0() {
 
 #[test]
 fn a_refused_restore_changes_nothing() {
-    let mut server = Server::plain();
+    let mut server = Server::start_default();
     let copy = server.directory().join("copy").to_str().unwrap().to_owned();
     back_up(&server, &copy);
-    subscribe(&server);
+    subscribe_in_each_mode(&server);
     let kept = task();
-    server.submit(std::slice::from_ref(&kept));
+    server.post_as_publisher(std::slice::from_ref(&kept));
     let directory = server.directory().to_owned();
-    let refused = |source: &str, reason| expect_refusal(&directory, &["restore", source], reason);
+    let refused = |source: &str, reason| expect_failure(&directory, &["restore", source], reason);
     refused(&copy, "stop it first");
     server.kill();
     refused(&format!("{copy}/missing"), "no database to restore");
@@ -157,7 +162,7 @@ fn a_refused_restore_changes_nothing() {
     fs::remove_file(format!("{copy}/accounts.db")).unwrap();
     rusqlite::Connection::open(format!("{copy}/delivery.db")).unwrap().pragma_update(None, "user_version", 99).unwrap();
     refused(&copy, "newer version");
-    server.crash();
+    server.crash_and_restart();
     assert_eq!(Stream::open(&server, MODES[0]).skip_to("task.submitted")["id"], kept["id"]);
 }
 
@@ -175,16 +180,23 @@ fn a_restored_postgresql_dump_reuses_no_cursor_after_the_manuals_statement() {
     };
     let dump = postgres.files.path("dump");
     let run = |program, arguments: &[&str]| {
-        assert!(Command::new(find(program)).args(["-d", &admin]).args(arguments).status().unwrap().success());
+        assert!(
+            Command::new(find_postgres_program(program))
+                .args(["-d", &admin])
+                .args(arguments)
+                .status()
+                .unwrap()
+                .success()
+        );
     };
     let mut server = start();
-    subscribe(&server);
-    assert!(server.term().success());
+    subscribe_in_each_mode(&server);
+    assert!(server.terminate().success());
     run("pg_dump", &["-Fc", "-f", &dump]);
     server = start();
-    let lost = work(&server);
-    assert!(server.term().success());
+    let lost = deliver_and_ack_tasks(&server);
+    assert!(server.terminate().success());
     run("pg_restore", &["--clean", &dump]);
-    psql(&database, &statement("guide/backups.md", "UPDATE delivery_session SET sequence_reserved"));
-    expect_notices(&start(), &lost, false);
+    psql(&database, &statement_from_manual("guide/backups.md", "UPDATE delivery_session SET sequence_reserved"));
+    expect_data_loss_notices(&start(), &lost, false);
 }

@@ -2,39 +2,42 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{EVENTS, Server, Stream, Told, ack, event, lines, on_cores, refused, task, task_with, with};
-use crate::support::{Http, query, request};
+use crate::client::{
+    EVENTS, Server, Stream, StreamMessage, ack, event, expect_error_response, on_one_and_many_cores, task,
+    task_with_retry, to_ndjson, with_member,
+};
+use crate::support::{Http, path_with_query, request};
 
 fn tasks<const N: usize>() -> [Value; N] {
     std::array::from_fn(|_| task())
 }
 
-fn id(event: &Value) -> &str {
+fn event_id(event: &Value) -> &str {
     event["id"].as_str().unwrap()
 }
 
 #[test]
 fn the_first_stream_gets_the_log_from_its_beginning() {
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
         let sent = tasks::<3>();
-        server.accept("s", &[&[event("session.opened", json!({}))], &sent[..]].concat());
-        let mut stream = Stream::first(&server, "s");
-        stream.expect(&sent);
+        server.post_expecting_accepted("s", &[&[event("session.opened", json!({}))], &sent[..]].concat());
+        let mut stream = Stream::open_first(&server, "s");
+        stream.expect_events(&sent);
         let live = task();
-        server.accept("s", std::slice::from_ref(&live));
-        stream.expect(&[live]);
+        server.post_expecting_accepted("s", std::slice::from_ref(&live));
+        stream.expect_events(&[live]);
     });
 }
 
 #[test]
-fn session_ready_says_what_the_relay_can() {
+fn session_ready_lists_the_relays_capabilities() {
     let server = Server::start(|options| {
         options.env("AEP_MAX_BODY", 5000);
     });
-    let ready = Stream::open(&server, "s").event("session.ready");
+    let ready = Stream::open(&server, "s").expect_event("session.ready");
     assert_eq!((&ready["source"], &ready["session_id"]), (&json!("harness:aep-relay"), &json!("s")));
     let modes = json!(["best_effort", "at_least_once", "replayable"]);
     let expected = json!({
@@ -53,202 +56,202 @@ fn session_ready_says_what_the_relay_can() {
 }
 
 #[test]
-fn a_later_stream_joins_at_the_end_and_has_a_place_there() {
-    on_cores(|cores| {
+fn a_later_stream_starts_at_the_log_end_and_gets_a_resume_position() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
         for session in ["s", "local"] {
-            let mut first = Stream::first(&server, session);
+            let mut first = Stream::open_first(&server, session);
             let sent = tasks::<2>();
-            server.accept(session, &sent);
-            first.expect(&sent);
+            server.post_expecting_accepted(session, &sent);
+            first.expect_events(&sent);
             let mut second = Stream::open(&server, session);
-            assert_eq!(second.told(), Told::Place(id(&sent[1]).to_owned()));
-            let ready = second.copy("session.ready");
+            assert_eq!(second.expect_message(), StreamMessage::Place(event_id(&sent[1]).to_owned()));
+            let ready = second.expect_out_of_order_event("session.ready");
             assert_eq!(ready["payload"]["session_id"], session);
             let live = tasks::<2>();
-            server.accept(session, &live);
-            first.expect(&live);
-            second.expect(&live);
+            server.post_expecting_accepted(session, &live);
+            first.expect_events(&live);
+            second.expect_events(&live);
         }
     });
 }
 
 #[test]
 fn a_last_event_id_decides_where_a_stream_begins() {
-    let server = Server::plain();
-    let mut first = Stream::first(&server, "s");
+    let server = Server::start_default();
+    let mut first = Stream::open_first(&server, "s");
     let [a, b, c] = tasks();
     let sent = [a.clone(), b.clone(), c.clone(), b.clone()];
-    server.accept("s", &sent);
-    first.expect(&sent);
-    Stream::resume(&server, "s", id(&a)).expect(&sent[1..]);
-    Stream::resume(&server, "s", id(&b)).expect(&sent[2..]);
+    server.post_expecting_accepted("s", &sent);
+    first.expect_events(&sent);
+    Stream::resume(&server, "s", event_id(&a)).expect_events(&sent[1..]);
+    Stream::resume(&server, "s", event_id(&b)).expect_events(&sent[2..]);
     let mut unknown = Stream::resume(&server, "s", "never");
-    let Told::Comment(exhausted) = unknown.told() else { panic!("a comment") };
-    let oldest = unknown.event("session.ready");
-    assert_eq!(exhausted, format!("replay-exhausted {}", id(&oldest)));
-    unknown.expect(&sent);
+    let StreamMessage::Comment(exhausted) = unknown.expect_message() else { panic!("a comment") };
+    let oldest = unknown.expect_event("session.ready");
+    assert_eq!(exhausted, format!("replay-exhausted {}", event_id(&oldest)));
+    unknown.expect_events(&sent);
     let live = task();
-    server.accept("s", std::slice::from_ref(&live));
-    unknown.expect(&[live]);
+    server.post_expecting_accepted("s", std::slice::from_ref(&live));
+    unknown.expect_events(&[live]);
 }
 
 #[test]
-fn a_last_event_id_of_odd_bytes_is_one_never_seen() {
-    let server = Server::plain();
-    Stream::first(&server, "s");
+fn a_non_utf8_last_event_id_is_treated_as_unknown() {
+    let server = Server::start_default();
+    Stream::open_first(&server, "s");
     let resume = |odd: &[u8]| {
         let head = b"GET /aep/events?session_id=s HTTP/1.1\r\nHost: r\r\nLast-Event-ID: a";
         [head, odd, b"b\r\n\r\n"].concat()
     };
-    let mut stream = Stream::send(&server, &resume(b"\xff"));
-    assert!(matches!(stream.told(), Told::Comment(text) if text.starts_with("replay-exhausted ")));
-    stream.event("session.ready");
+    let mut stream = Stream::open_with_request(&server, &resume(b"\xff"));
+    assert!(matches!(stream.expect_message(), StreamMessage::Comment(text) if text.starts_with("replay-exhausted ")));
+    stream.expect_event("session.ready");
     // No field holds a control character: that is refused before anyone looks for its path.
-    Http::exchange(&server, resume(b"\x01")).1.expect_refusal(400, "bad-request");
+    Http::exchange(&server, resume(b"\x01")).1.expect_error(400, "bad-request");
 }
 
 #[test]
-fn what_has_been_trimmed_is_announced() {
+fn a_stream_that_misses_trimmed_events_gets_replay_exhausted() {
     let server = Server::start(|options| {
         options.env("AEP_BUFFER", 3);
     });
     let sent = tasks::<5>();
-    server.open("s");
-    server.accept("s", &sent);
+    server.open_session("s");
+    server.post_expecting_accepted("s", &sent);
     let mut first = Stream::open(&server, "s");
-    assert!(matches!(first.told(), Told::Comment(text) if text.starts_with("replay-exhausted")));
-    first.copy("session.ready");
-    first.expect(&sent[2..]);
-    let mut late = Stream::resume(&server, "s", id(&sent[0]));
-    late.comment(&format!("replay-exhausted {}", id(&sent[2])));
-    late.expect(&sent[2..]);
+    assert!(matches!(first.expect_message(), StreamMessage::Comment(text) if text.starts_with("replay-exhausted")));
+    first.expect_out_of_order_event("session.ready");
+    first.expect_events(&sent[2..]);
+    let mut late = Stream::resume(&server, "s", event_id(&sent[0]));
+    late.expect_comment(&format!("replay-exhausted {}", event_id(&sent[2])));
+    late.expect_events(&sent[2..]);
 }
 
 #[test]
 fn session_closed_ends_streams_and_session() {
-    on_cores(|cores| {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let mut streams = [Stream::first(&server, "s"), Stream::join(&server, "s")];
+        let mut streams = [Stream::open_first(&server, "s"), Stream::open_additional(&server, "s")];
         let closed = event("session.closed", json!({}));
-        let outcome = server.outcome("s", lines(&[task(), closed.clone(), task(), task()]));
+        let outcome = server.post_for_outcome("s", to_ndjson(&[task(), closed.clone(), task(), task()]));
         let codes: Vec<&Value> = outcome["errors"].as_array().unwrap().iter().map(|e| &e["error"]["code"]).collect();
         assert_eq!((&outcome["accepted"], codes), (&json!(2), vec![&json!("session_closed"); 2]));
         for stream in &mut streams {
-            stream.event("task.submitted");
-            assert_eq!(stream.event("session.closed")["id"], closed["id"]);
+            stream.expect_event("task.submitted");
+            assert_eq!(stream.expect_event("session.closed")["id"], closed["id"]);
             stream.expect_end();
         }
-        refused(&server.post_to("s", task().to_string()), 410, "session_closed");
-        refused(&server.get("/aep/events?session_id=s"), 410, "session_closed");
+        expect_error_response(&server.post_to_session("s", task().to_string()), 410, "session_closed");
+        expect_error_response(&server.get("/aep/events?session_id=s"), 410, "session_closed");
     });
 }
 
 #[test]
-fn local_is_always_there_and_begins_anew_when_closed() {
-    let server = Server::plain();
-    assert_eq!(server.post_with(&[], task().to_string()).status, 202);
-    let mut stream = Stream::with(&server, &[], &[]);
-    stream.event("session.ready");
-    stream.event("task.submitted");
-    server.accept("local", &[event("session.closed", json!({}))]);
-    stream.event("session.closed");
+fn the_default_session_always_exists_and_restarts_when_closed() {
+    let server = Server::start_default();
+    assert_eq!(server.post_with_parameters(&[], task().to_string()).status, 202);
+    let mut stream = Stream::open_with(&server, &[], &[]);
+    stream.expect_event("session.ready");
+    stream.expect_event("task.submitted");
+    server.post_expecting_accepted("local", &[event("session.closed", json!({}))]);
+    stream.expect_event("session.closed");
     stream.expect_end();
     let mut anew = Stream::open(&server, "local");
-    let ready = anew.event("session.ready");
+    let ready = anew.expect_event("session.ready");
     assert_eq!(ready["delivery"]["sequence"], 1, "a new log");
 }
 
 #[test]
-fn a_silent_session_ends_with_a_timeout_and_can_be_opened_anew() {
+fn an_idle_session_times_out_and_can_be_reopened() {
     let server = Server::start(|options| {
         options.env("AEP_SESSION_IDLE_TIME", "0.3");
     });
-    let mut stream = Stream::first(&server, "s");
-    let error = stream.event("session.error");
+    let mut stream = Stream::open_first(&server, "s");
+    let error = stream.expect_event("session.error");
     assert_eq!(error["payload"]["error"]["code"], "session_timeout");
     stream.expect_end();
-    refused(&server.post_to("s", task().to_string()), 410, "session_closed");
-    assert_eq!(Stream::open(&server, "s").event("session.ready")["delivery"]["sequence"], 1);
+    expect_error_response(&server.post_to_session("s", task().to_string()), 410, "session_closed");
+    assert_eq!(Stream::open(&server, "s").expect_event("session.ready")["delivery"]["sequence"], 1);
 }
 
 #[test]
-fn a_session_that_everybody_has_left_ends_after_its_grace_time() {
+fn a_session_without_streams_ends_after_its_grace_period() {
     let server = Server::start(|options| {
         options.env("AEP_SESSION_GRACE_TIME", "0.2").env("AEP_SUBSCRIPTION_EXPIRY", 0);
     });
-    let mut watcher = Stream::first(&server, "watcher");
+    let mut watcher = Stream::open_first(&server, "watcher");
     server.subscribe("watcher", &mut watcher, json!({"types": ["event.dead_lettered"]}));
-    let mut stream = Stream::first(&server, "s");
+    let mut stream = Stream::open_first(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
     let sent = task();
-    server.accept("s", std::slice::from_ref(&sent));
-    stream.expect(std::slice::from_ref(&sent));
+    server.post_expecting_accepted("s", std::slice::from_ref(&sent));
+    stream.expect_events(std::slice::from_ref(&sent));
     drop(stream);
-    let dead = watcher.event("event.dead_lettered");
+    let dead = watcher.expect_event("event.dead_lettered");
     assert_eq!((&dead["payload"]["original_event_id"], &dead["payload"]["attempts"]), (&sent["id"], &json!(1)));
     assert_eq!(dead["payload"]["error"]["code"], "session_error");
     assert_eq!(dead["payload"]["error"]["message"], "consumer disconnected");
-    refused(&server.post_to("s", task().to_string()), 410, "session_closed");
-    assert_eq!(Stream::open(&server, "s").event("session.ready")["delivery"]["sequence"], 1);
+    expect_error_response(&server.post_to_session("s", task().to_string()), 410, "session_closed");
+    assert_eq!(Stream::open(&server, "s").expect_event("session.ready")["delivery"]["sequence"], 1);
 }
 
 #[test]
-fn a_heartbeat_comes_in_the_silence_that_was_agreed() {
-    let server = Server::plain();
-    let mut stream = Stream::with(&server, &[("session_id", "s"), ("heartbeat_interval_ms", "10")], &[]);
-    let ready = stream.event("session.ready");
+fn an_idle_stream_gets_heartbeats_at_the_negotiated_interval() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_with(&server, &[("session_id", "s"), ("heartbeat_interval_ms", "10")], &[]);
+    let ready = stream.expect_event("session.ready");
     assert_eq!(ready["payload"]["capabilities"]["heartbeat_interval_ms"], 1000, "clamped");
-    assert_eq!(stream.next(), Some(Told::Comment("heartbeat".to_owned())));
-    server.accept("t", &[event("session.opened", json!({"heartbeat_interval_ms": 0}))]);
-    let ready = Stream::open(&server, "t").event("session.ready");
+    assert_eq!(stream.next(), Some(StreamMessage::Comment("heartbeat".to_owned())));
+    server.post_expecting_accepted("t", &[event("session.opened", json!({"heartbeat_interval_ms": 0}))]);
+    let ready = Stream::open(&server, "t").expect_event("session.ready");
     assert_eq!(ready["payload"]["capabilities"]["heartbeat_interval_ms"], 60_000);
     for interval in [json!("5"), json!(1.5), json!(-1)] {
-        let outcome =
-            server.outcome("t", event("session.opened", json!({"heartbeat_interval_ms": interval})).to_string());
+        let outcome = server
+            .post_for_outcome("t", event("session.opened", json!({"heartbeat_interval_ms": interval})).to_string());
         assert_eq!(outcome["errors"][0]["error"]["code"], "invalid_envelope", "{interval}");
     }
 }
 
 #[test]
-fn capabilities_are_declared_when_asked_for_and_told_when_they_change() {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
-    let asked = with(event("capabilities.requested", json!({})), "correlation_id", "c-1");
-    server.accept("s", std::slice::from_ref(&asked));
-    let declared = stream.event("capabilities.declared");
+fn capabilities_are_declared_on_request_and_announced_on_change() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
+    let asked = with_member(event("capabilities.requested", json!({})), "correlation_id", "c-1");
+    server.post_expecting_accepted("s", std::slice::from_ref(&asked));
+    let declared = stream.expect_event("capabilities.declared");
     let answered = ["causation_id", "target", "correlation_id"].map(|member| &declared[member]);
     assert_eq!(answered, [&asked["id"], &asked["source"], &asked["correlation_id"]]);
-    server.accept("s", &[event("session.opened", json!({"heartbeat_interval_ms": 2000}))]);
-    let changed = stream.event("capabilities.changed");
+    server.post_expecting_accepted("s", &[event("session.opened", json!({"heartbeat_interval_ms": 2000}))]);
+    let changed = stream.expect_event("capabilities.changed");
     assert_eq!(changed["payload"]["capabilities"]["heartbeat_interval_ms"], 2000);
 }
 
 #[test]
-fn a_session_belongs_to_its_tenant() {
-    on_cores(|cores| {
+fn a_session_rejects_requests_and_events_of_other_tenants() {
+    on_one_and_many_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
         let [of_a, of_b] = ["a", "b"].map(|tenant| [("session_id", "s"), ("tenant_id", tenant)]);
-        let mut stream = Stream::with(&server, &of_a, &[]);
-        stream.event("session.ready");
-        refused(&server.get(&query(EVENTS, &of_b)), 404, "session_error");
-        refused(&server.post_with(&of_b, task().to_string()), 404, "session_error");
-        let events = [with(task(), "tenant_id", "a"), task(), with(task(), "tenant_id", "b")];
-        let outcome = server.outcome("s", lines(&events));
+        let mut stream = Stream::open_with(&server, &of_a, &[]);
+        stream.expect_event("session.ready");
+        expect_error_response(&server.get(&path_with_query(EVENTS, &of_b)), 404, "session_error");
+        expect_error_response(&server.post_with_parameters(&of_b, task().to_string()), 404, "session_error");
+        let events = [with_member(task(), "tenant_id", "a"), task(), with_member(task(), "tenant_id", "b")];
+        let outcome = server.post_for_outcome("s", to_ndjson(&events));
         assert_eq!(outcome["errors"][0]["event_index"], 2, "{outcome}");
         assert_eq!(outcome["errors"][0]["error"]["code"], "unauthorized");
-        stream.expect(&events[..2]);
-        let outcome = server.outcome("local", events[0].to_string());
+        stream.expect_events(&events[..2]);
+        let outcome = server.post_for_outcome("local", events[0].to_string());
         assert_eq!(outcome["errors"][0]["error"]["code"], "unauthorized", "a nameless session has no tenant");
-        server.accept("t", &[with(event("session.opened", json!({})), "tenant_id", "b")]);
-        refused(
-            &server.post_with(&[("session_id", "t"), ("tenant_id", "a")], task().to_string()),
+        server.post_expecting_accepted("t", &[with_member(event("session.opened", json!({})), "tenant_id", "b")]);
+        expect_error_response(
+            &server.post_with_parameters(&[("session_id", "t"), ("tenant_id", "a")], task().to_string()),
             404,
             "session_error",
         );
@@ -256,51 +259,51 @@ fn a_session_belongs_to_its_tenant() {
 }
 
 #[test]
-fn one_client_on_two_sessions_sees_each_by_itself() {
-    let server = Server::plain();
-    let mut streams = ["a", "b"].map(|session| (session, Stream::first(&server, session)));
+fn one_client_on_two_sessions_gets_separate_streams() {
+    let server = Server::start_default();
+    let mut streams = ["a", "b"].map(|session| (session, Stream::open_first(&server, session)));
     let sent = tasks::<2>();
     for (event, (session, _)) in sent.iter().zip(&streams) {
-        server.accept(session, std::slice::from_ref(event));
+        server.post_expecting_accepted(session, std::slice::from_ref(event));
     }
     for (event, (_, stream)) in sent.iter().zip(&mut streams) {
-        stream.expect(std::slice::from_ref(event));
+        stream.expect_events(std::slice::from_ref(event));
     }
 }
 
 /// A client that was cut resumes behind the last event that moved its place: it misses nothing, and attempts sent to it
 /// out of order have not moved it back.
 #[test]
-fn a_cut_client_resumes_where_it_was() {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
+fn a_disconnected_client_resumes_at_its_last_position() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_first(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
-    let early = task_with(json!({"ack_timeout_ms": 50, "backoff_ms": 0, "max_attempts": 100}));
+    let early = task_with_retry(json!({"ack_timeout_ms": 50, "backoff_ms": 0, "max_attempts": 100}));
     let later = tasks::<2>();
-    server.accept("s", std::slice::from_ref(&early));
-    stream.expect(std::slice::from_ref(&early));
-    server.accept("s", &later[..1]);
-    assert_eq!(stream.next_placed()["id"], later[0]["id"]);
-    stream.redelivery_of(&early);
+    server.post_expecting_accepted("s", std::slice::from_ref(&early));
+    stream.expect_events(std::slice::from_ref(&early));
+    server.post_expecting_accepted("s", &later[..1]);
+    assert_eq!(stream.next_logged_event()["id"], later[0]["id"]);
+    stream.skip_to_redelivery(&early);
     drop(stream);
-    server.accept("s", &[ack(&early), ack(&later[0]), later[1].clone()]);
-    let mut resumed = Stream::resume(&server, "s", id(&later[0]));
-    assert_eq!(resumed.next_placed()["id"], later[1]["id"]);
+    server.post_expecting_accepted("s", &[ack(&early), ack(&later[0]), later[1].clone()]);
+    let mut resumed = Stream::resume(&server, "s", event_id(&later[0]));
+    assert_eq!(resumed.next_logged_event()["id"], later[1]["id"]);
 }
 
 #[test]
-fn a_drain_ends_every_stream_in_good_order() {
-    let mut server = Server::plain();
-    let mut streams = ["a", "b", "local"].map(|session| Stream::first(&server, session));
+fn a_drain_ends_every_stream_cleanly_with_a_shutdown_comment() {
+    let mut server = Server::start_default();
+    let mut streams = ["a", "b", "local"].map(|session| Stream::open_first(&server, session));
     let sent = task();
-    server.accept("a", std::slice::from_ref(&sent));
+    server.post_expecting_accepted("a", std::slice::from_ref(&sent));
     let mut idle = Http::connect(&server);
     idle.send(request("GET", "/healthz", &[], b""));
-    assert_eq!(idle.response().status, 200);
+    assert_eq!(idle.read_response().status, 200);
     server.signal("TERM");
-    streams[0].expect(&[sent]);
+    streams[0].expect_events(&[sent]);
     for stream in &mut streams {
-        stream.comment("shutting-down");
+        stream.expect_comment("shutting-down");
         stream.expect_end();
     }
     assert!(server.exit_status().success());

@@ -15,7 +15,7 @@ static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
     let extensions = "subjectAltName=DNS:localhost,IP:127.0.0.1\nauthorityKeyIdentifier=keyid\n";
     std::fs::write(directory.join("extensions"), extensions).unwrap();
     let ca = "-nodes -subj /CN=test-ca -addext keyUsage=keyCertSign -keyout ca.key -out ca.pem";
-    shell(&directory, &format!("openssl req -x509 -newkey {} {ca}", Certificate::P256));
+    run_shell(&directory, &format!("openssl req -x509 -newkey {} {ca}", Certificate::P256));
     directory
 });
 
@@ -37,7 +37,7 @@ impl Certificate {
             "openssl req -newkey {key_type} -nodes -subj /CN=relay -keyout {n}.key | openssl x509 -req -CA ca.pem \
              -CAkey ca.key -set_serial {n} -days {days} -extfile extensions -out {n}.pem"
         );
-        shell(&DIRECTORY, &script);
+        run_shell(&DIRECTORY, &script);
         Self { cert: DIRECTORY.join(format!("{n}.pem")), key: DIRECTORY.join(format!("{n}.key")) }
     }
 
@@ -48,14 +48,14 @@ impl Certificate {
     }
 
     /// Returns the file of the CA's certificate.
-    pub fn ca() -> PathBuf {
+    pub fn ca_path() -> PathBuf {
         DIRECTORY.join("ca.pem")
     }
 
     /// Returns a client configuration that trusts the CA.
-    pub fn client(version: &'static SupportedProtocolVersion) -> Arc<ClientConfig> {
+    pub fn client_config(version: &'static SupportedProtocolVersion) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(Self::ca()).unwrap()).unwrap();
+        roots.add(CertificateDer::from_pem_file(Self::ca_path()).unwrap()).unwrap();
         #[expect(deprecated, reason = "selects ring, the only provider that is built")]
         let mut provider = ring::default_provider();
         // The same order as browsers and OpenSSL.
@@ -71,12 +71,12 @@ impl Certificate {
     }
 
     /// Runs `openssl` with the key as its input, and returns what it prints.
-    pub fn with_key(&self, arguments: &str) -> String {
-        shell(&DIRECTORY, &format!("<'{}' openssl {arguments}", self.key.display()))
+    pub fn run_openssl_on_key(&self, arguments: &str) -> String {
+        run_shell(&DIRECTORY, &format!("<'{}' openssl {arguments}", self.key.display()))
     }
 }
 
-fn shell(directory: &Path, script: &str) -> String {
+fn run_shell(directory: &Path, script: &str) -> String {
     super::require::program("openssl");
     let output = Command::new("sh").args(["-c", script]).current_dir(directory).output().unwrap();
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));

@@ -7,16 +7,16 @@ use super::relay::Options;
 
 /// The wall clock of one program.
 #[derive(Debug)]
-pub struct Clock {
+pub struct FakeClock {
     library: PathBuf,
     directory: PathBuf,
 }
 
-impl Clock {
+impl FakeClock {
     /// Returns a clock that shows the real time.
     #[track_caller]
     pub fn new() -> Self {
-        let library = super::require::present("libfaketime", "apt install faketime", library());
+        let library = super::require::unwrap_or_explain("libfaketime", "apt install faketime", find_libfaketime());
         let clock = Self { library, directory: super::scratch_directory("clock") };
         clock.set(0);
         clock
@@ -44,12 +44,12 @@ impl Clock {
     }
 
     /// Makes a relay use this clock.
-    pub fn preload<'a>(&self, options: &'a mut Options) -> &'a mut Options {
-        self.variables().into_iter().fold(options, |options, (name, value)| options.env(name, value))
+    pub fn apply_to<'a>(&self, options: &'a mut Options) -> &'a mut Options {
+        self.environment_variables().into_iter().fold(options, |options, (name, value)| options.env(name, value))
     }
 
     /// Returns the environment variables that make a program use this clock.
-    pub fn variables(&self) -> [(&'static str, String); 6] {
+    pub fn environment_variables(&self) -> [(&'static str, String); 6] {
         [
             ("LD_PRELOAD", self.library.display().to_string()),
             ("FAKETIME_TIMESTAMP_FILE", self.file().display().to_string()),
@@ -62,14 +62,14 @@ impl Clock {
     }
 }
 
-impl Drop for Clock {
+impl Drop for FakeClock {
     fn drop(&mut self) {
         let _left_behind = fs::remove_dir_all(&self.directory);
     }
 }
 
 /// Finds the thread-safe library of Debian's `faketime` package.
-fn library() -> Option<PathBuf> {
+fn find_libfaketime() -> Option<PathBuf> {
     let directories = fs::read_dir("/usr/lib").ok()?.filter_map(Result::ok);
     directories.map(|entry| entry.path().join("faketime/libfaketimeMT.so.1")).find(|file| file.is_file())
 }

@@ -12,22 +12,22 @@ pub struct EventBuilder {
 
 /// An ordinary session event with a position.
 pub fn event(session: &str, seq: u64) -> EventBuilder {
-    unplaced("run.started", session).field("seq", &seq.to_string())
+    event_without_seq("run.started", session).field("seq", &seq.to_string())
 }
 
 /// Builds one event of `session` for each of `seqs`.
-pub fn numbered(session: &str, seqs: impl Iterator<Item = u64>) -> Vec<String> {
+pub fn numbered_events(session: &str, seqs: impl Iterator<Item = u64>) -> Vec<String> {
     seqs.map(|seq| event(session, seq).build()).collect()
 }
 
 /// A session event or command without `seq`: `attention.routed`, `control.cancel`, ….
-pub fn unplaced(kind: &str, session: &str) -> EventBuilder {
+pub fn event_without_seq(kind: &str, session: &str) -> EventBuilder {
     agent_event(kind).field("session", &quote(session))
 }
 
 /// A command to a session.
 pub fn command(kind: &str, session: &str) -> EventBuilder {
-    unplaced(kind, session).source("urn:test:controller")
+    event_without_seq(kind, session).source("urn:test:controller")
 }
 
 /// An event without a session: `agent.presence`, `agent.heartbeat`, ….
@@ -46,27 +46,27 @@ pub fn agent_event(kind: &str) -> EventBuilder {
 
 impl EventBuilder {
     pub fn kind(self, kind: &str) -> Self {
-        self.text("type", kind)
+        self.string_field("type", kind)
     }
 
     pub fn id(self, id: &str) -> Self {
-        self.text("id", id)
+        self.string_field("id", id)
     }
 
     pub fn source(self, source: &str) -> Self {
-        self.text("source", source)
+        self.string_field("source", source)
     }
 
     pub fn agent(self, agent: &str) -> Self {
-        self.text("agent", agent)
+        self.string_field("agent", agent)
     }
 
     pub fn severity(self, severity: &str) -> Self {
-        self.text("severity", severity)
+        self.string_field("severity", severity)
     }
 
     pub fn capture(self, capture: &str) -> Self {
-        self.text("capture", capture)
+        self.string_field("capture", capture)
     }
 
     pub fn epoch(self, epoch: u64) -> Self {
@@ -79,7 +79,7 @@ impl EventBuilder {
     }
 
     /// A member with a string value.
-    pub fn text(self, name: &str, value: &str) -> Self {
+    pub fn string_field(self, name: &str, value: &str) -> Self {
         self.field(name, &quote(value))
     }
 
@@ -99,11 +99,11 @@ impl EventBuilder {
 
     /// The event in one line.
     pub fn build(&self) -> String {
-        self.join(":", ",")
+        self.build_with_separators(":", ",")
     }
 
     /// The event with the given text around its colons and commas.
-    pub fn join(&self, colon: &str, comma: &str) -> String {
+    pub fn build_with_separators(&self, colon: &str, comma: &str) -> String {
         let members: Vec<String> =
             self.members.iter().map(|(name, value)| format!("{}{colon}{value}", quote(name))).collect();
         format!("{{{}}}", members.join(comma))

@@ -6,12 +6,12 @@ use std::ops::{Deref, DerefMut};
 use serde_json::Value;
 
 use super::relay::Relay;
-use super::wire::Wire;
+use super::wire::BufferedConnection;
 
 /// A connection that speaks HTTP/1.1.
 #[derive(Debug)]
 pub struct Http {
-    wire: Wire,
+    wire: BufferedConnection,
 }
 
 /// An answer.
@@ -28,19 +28,19 @@ pub struct Response {
 impl Http {
     #[track_caller]
     pub fn connect(relay: &Relay) -> Self {
-        Self::to(relay.address())
+        Self::connect_to(relay.address())
     }
 
     /// To another port of the relay.
     #[track_caller]
-    pub fn to(address: SocketAddr) -> Self {
-        Self { wire: Wire::connect(address) }
+    pub fn connect_to(address: SocketAddr) -> Self {
+        Self { wire: BufferedConnection::connect(address) }
     }
 
-    /// A connection with a small receive buffer; see [`Wire::connect_narrow`].
+    /// A connection with a small receive buffer; see [`BufferedConnection::connect_with_small_buffer`].
     #[track_caller]
-    pub fn connect_narrow(relay: &Relay) -> Self {
-        Self { wire: Wire::connect_narrow(relay.address()) }
+    pub fn connect_with_small_buffer(relay: &Relay) -> Self {
+        Self { wire: BufferedConnection::connect_with_small_buffer(relay.address()) }
     }
 
     /// Sends these bytes on a connection of their own and reads the answer.
@@ -48,29 +48,29 @@ impl Http {
     pub fn exchange(relay: &Relay, bytes: impl AsRef<[u8]>) -> (Self, Response) {
         let mut http = Self::connect(relay);
         http.send(bytes);
-        let response = http.response();
+        let response = http.read_response();
         (http, response)
     }
 
     /// An answer with its body.
     #[track_caller]
-    pub fn response(&mut self) -> Response {
-        let mut response = self.response_head();
+    pub fn read_response(&mut self) -> Response {
+        let mut response = self.read_response_head();
         if response.status >= 200 && response.status != 204 && response.status != 304 {
-            response.body = self.body(&response);
+            response.body = self.read_body(&response);
         }
         response
     }
 
     /// An answer to HEAD: no body follows, whatever its length field says.
     #[track_caller]
-    pub fn response_to_head(&mut self) -> Response {
-        self.response_head()
+    pub fn read_response_to_head_request(&mut self) -> Response {
+        self.read_response_head()
     }
 
     /// Status line and fields; the body, if any, is left unread.
     #[track_caller]
-    pub fn response_head(&mut self) -> Response {
+    pub fn read_response_head(&mut self) -> Response {
         let head = self.wire.read_through(b"\r\n\r\n").expect("an answer before the end of the connection");
         let head = String::from_utf8(head).expect("an answer's head is text");
         let mut lines = head.strip_suffix("\r\n\r\n").unwrap().split("\r\n");
@@ -96,14 +96,14 @@ impl Http {
     }
 
     #[track_caller]
-    fn body(&mut self, response: &Response) -> Vec<u8> {
-        if let Some(length) = response.field("content-length") {
-            assert!(response.field("transfer-encoding").is_none(), "two framings in one answer");
+    fn read_body(&mut self, response: &Response) -> Vec<u8> {
+        if let Some(length) = response.header("content-length") {
+            assert!(response.header("transfer-encoding").is_none(), "two framings in one answer");
             return self.wire.read_exact(length.parse().expect("a length"));
         }
-        if response.field("transfer-encoding").is_some() {
+        if response.header("transfer-encoding").is_some() {
             let mut body = Vec::new();
-            while let Some(chunk) = self.chunk() {
+            while let Some(chunk) = self.read_chunk() {
                 body.extend(chunk);
             }
             return body;
@@ -113,7 +113,7 @@ impl Http {
 
     /// One chunk of a chunked body; nothing at its end.
     #[track_caller]
-    pub fn chunk(&mut self) -> Option<Vec<u8>> {
+    pub fn read_chunk(&mut self) -> Option<Vec<u8>> {
         let line = self.wire.read_through(b"\r\n").expect("a chunk, not the end of the connection");
         let size = std::str::from_utf8(&line[..line.len() - 2]).expect("a chunk size");
         let size = usize::from_str_radix(size, 16).unwrap_or_else(|_| panic!("a chunk size, not {size:?}"));
@@ -127,21 +127,21 @@ impl Http {
     #[track_caller]
     pub fn expect_alive(&mut self) {
         self.send("GET /healthz HTTP/1.1\r\nHost: r\r\n\r\n");
-        let response = self.response();
+        let response = self.read_response();
         assert_eq!(response.status, 200, "the connection still serves: {response:?}");
     }
 }
 
 impl Deref for Http {
-    type Target = Wire;
+    type Target = BufferedConnection;
 
-    fn deref(&self) -> &Wire {
+    fn deref(&self) -> &BufferedConnection {
         &self.wire
     }
 }
 
 impl DerefMut for Http {
-    fn deref_mut(&mut self) -> &mut Wire {
+    fn deref_mut(&mut self) -> &mut BufferedConnection {
         &mut self.wire
     }
 }
@@ -149,7 +149,7 @@ impl DerefMut for Http {
 impl Response {
     /// The field of this name in any case; two of them fail the test.
     #[track_caller]
-    pub fn field(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         let mut found = self.fields.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name));
         let first = found.next();
         assert!(found.next().is_none(), "{name} comes twice: {self:?}");
@@ -158,8 +158,8 @@ impl Response {
 
     /// The members of a list field, lower-case.
     #[track_caller]
-    pub fn list(&self, name: &str) -> Vec<String> {
-        let value = self.field(name).unwrap_or_else(|| panic!("{name} is missing: {self:?}"));
+    pub fn header_list(&self, name: &str) -> Vec<String> {
+        let value = self.header(name).unwrap_or_else(|| panic!("{name} is missing: {self:?}"));
         value.split(',').map(|item| item.trim().to_ascii_lowercase()).collect()
     }
 
@@ -170,18 +170,18 @@ impl Response {
 
     #[track_caller]
     pub fn json(&self) -> Value {
-        assert_eq!(self.field("content-type"), Some("application/json"), "{self:?}");
+        assert_eq!(self.header("content-type"), Some("application/json"), "{self:?}");
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("a JSON body: {self:?}"))
     }
 
     /// It is the refusal `{"error": code, "detail": text}` with this status; answers its JSON.
     #[track_caller]
-    pub fn expect_refusal(&self, status: u16, code: &str) -> Value {
+    pub fn expect_error(&self, status: u16, code: &str) -> Value {
         assert_eq!(self.status, status, "{code} expected: {self:?} {}", String::from_utf8_lossy(&self.body));
         let body = self.json();
         assert_eq!(body["error"], code, "{body}");
         assert!(body["detail"].as_str().is_some_and(|detail| !detail.is_empty()), "a detail in {body}");
-        assert_eq!(self.field("access-control-allow-origin"), Some("*"), "refusals are readable by browsers");
+        assert_eq!(self.header("access-control-allow-origin"), Some("*"), "refusals are readable by browsers");
         body
     }
 
@@ -191,8 +191,8 @@ impl Response {
         assert_eq!((self.status, self.text().as_str()), (status, body), "{self:?}");
     }
 
-    pub fn closes(&self) -> bool {
-        self.field("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"))
+    pub fn closes_connection(&self) -> bool {
+        self.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"))
     }
 }
 
@@ -221,7 +221,7 @@ pub fn request(method: &str, target: &str, fields: &[(&str, &str)], body: &[u8])
 }
 
 /// Percent-encodes everything but unreserved characters.
-pub fn encode(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
@@ -234,7 +234,8 @@ pub fn encode(text: &str) -> String {
 }
 
 /// `path?name=value&…` with the values encoded.
-pub fn query(path: &str, parameters: &[(&str, &str)]) -> String {
-    let pairs: Vec<String> = parameters.iter().map(|(name, value)| format!("{name}={}", encode(value))).collect();
+pub fn path_with_query(path: &str, parameters: &[(&str, &str)]) -> String {
+    let pairs: Vec<String> =
+        parameters.iter().map(|(name, value)| format!("{name}={}", percent_encode(value))).collect();
     format!("{path}?{}", pairs.join("&"))
 }

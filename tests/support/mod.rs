@@ -6,15 +6,15 @@
 mod certificate;
 #[allow(dead_code, reason = "only some suites set the clock")]
 pub mod clock;
+mod consumer_pool;
+#[allow(dead_code, reason = "only some suites test dead connections")]
+pub mod dead_connections;
 mod event;
-mod flock;
 pub mod http;
-#[allow(dead_code, reason = "only some suites measure sockets")]
-pub mod kernel;
-pub mod old_sessions;
 pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]
 pub mod postgres;
+pub mod preloaded_history;
 #[allow(dead_code, reason = "only some suites run other programs")]
 pub mod program;
 #[allow(dead_code, unused_imports, reason = "each suite injects only some faults")]
@@ -25,8 +25,8 @@ pub mod require;
 #[allow(dead_code, reason = "only some suites send commands")]
 pub mod routing;
 mod scratch;
-#[allow(dead_code, reason = "only some suites test dead connections")]
-pub mod silence;
+#[allow(dead_code, reason = "only some suites measure sockets")]
+pub mod socket_queues;
 mod sse;
 #[allow(dead_code, reason = "only some suites isolate tests")]
 pub mod subprocess;
@@ -36,12 +36,12 @@ mod websocket;
 mod wire;
 
 pub use certificate::Certificate;
-pub use event::{EventBuilder, agent_event, command, event, numbered, unplaced};
-pub use flock::{Flock, Piece};
-pub use http::{Http, Response, query, request};
+pub use consumer_pool::{ConsumerPool, ReceivedUnit};
+pub use event::{EventBuilder, agent_event, command, event, event_without_seq, numbered_events};
+pub use http::{Http, Response, path_with_query, request};
 pub use port::free_address;
 pub use relay::{Options, Relay};
-pub use scratch::{damage_file, scratch, scratch_directory, system_scratch};
+pub use scratch::{damage_file, scratch_directory, scratch_path, system_scratch_path};
 pub use sse::{Message, Sse};
-pub use wait::{DEADLINE, uninterrupted, wait_until};
+pub use wait::{DEADLINE, retry_on_interrupt, wait_until};
 pub use websocket::{Frame, KEY, Ws, frame_bytes, opcode, tungstenite_client, upgrade_request};

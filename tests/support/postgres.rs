@@ -14,7 +14,7 @@ const PASSWORD: &str = "p@ss/word";
 const LOGIN: &str = "app:p%40ss%2Fword";
 
 /// Finds one of PostgreSQL's programs in the directory `AEP_TEST_POSTGRES_BIN`, or else in the newest Debian package.
-pub fn find(name: &str) -> PathBuf {
+pub fn find_postgres_program(name: &str) -> PathBuf {
     if let Some(directory) = std::env::var_os("AEP_TEST_POSTGRES_BIN") {
         let file = Path::new(&directory).join(name);
         assert!(file.is_file(), "AEP_TEST_POSTGRES_BIN has no {name}");
@@ -22,7 +22,7 @@ pub fn find(name: &str) -> PathBuf {
     }
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().map(|entry| entry.unwrap().path());
     let packaged = versions.max().map(|newest| newest.join("bin").join(name)).filter(|file| file.is_file());
-    require::present("PostgreSQL", "apt install postgresql", packaged.or_else(|| require::find_program(name)))
+    require::unwrap_or_explain("PostgreSQL", "apt install postgresql", packaged.or_else(|| require::find_program(name)))
 }
 
 #[track_caller]
@@ -42,7 +42,7 @@ pub struct Certificates(PathBuf);
 impl Certificates {
     pub fn new() -> Self {
         let openssl = require::program("openssl");
-        let files = Self(super::system_scratch("servers"));
+        let files = Self(super::system_scratch_path("servers"));
         fs::create_dir(&files.0).unwrap();
         let signed = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE";
         for (name, more) in [("ca", ""), ("other", ""), ("server", signed)] {
@@ -83,12 +83,12 @@ pub fn url(ports: &[u16], rest: &str) -> String {
 /// Runs SQL with `psql` and returns its output.
 #[track_caller]
 pub fn psql(url: &str, sql: &str) -> String {
-    run(Command::new(find("psql")).env("PGCLIENTENCODING", "UTF8").args(["-XAtq", url, "-c", sql]))
+    run(Command::new(find_postgres_program("psql")).env("PGCLIENTENCODING", "UTF8").args(["-XAtq", url, "-c", sql]))
 }
 
 impl Postgres {
     pub fn start() -> Self {
-        find("initdb");
+        find_postgres_program("initdb");
         let servers = Self { port: free_port(), files: Certificates::new(), bouncer: None };
         if is_root() {
             run(Command::new("chown").args(["-R", "postgres"]).arg(&servers.files.0));
@@ -103,10 +103,10 @@ impl Postgres {
             servers.files.0.display()
         );
         fs::write(servers.files.path("primary/postgresql.conf"), settings).unwrap();
-        servers.control(&format!("start -D primary -o -p{}", servers.port));
-        servers.admin("postgres", &format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
+        servers.run_pg_ctl(&format!("start -D primary -o -p{}", servers.port));
+        servers.run_as_superuser("postgres", &format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         for database in ["secure", "plain"] {
-            servers.admin("postgres", &format!("CREATE DATABASE {database} OWNER app"));
+            servers.run_as_superuser("postgres", &format!("CREATE DATABASE {database} OWNER app"));
         }
         servers
     }
@@ -118,14 +118,14 @@ impl Postgres {
         if is_root() {
             command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]);
         }
-        let file = if program == "pgbouncer" { require::program(program) } else { find(program) };
+        let file = if program == "pgbouncer" { require::program(program) } else { find_postgres_program(program) };
         command.arg(file).args(arguments.split(' ')).current_dir(&self.files.0);
         command
     }
 
     /// Runs `pg_ctl`.
     #[track_caller]
-    pub fn control(&self, arguments: &str) {
+    pub fn run_pg_ctl(&self, arguments: &str) {
         run(&mut self.command(&format!("pg_ctl --wait --log=log {arguments}")));
     }
 
@@ -135,20 +135,20 @@ impl Postgres {
 
     /// Runs SQL on the primary as a superuser.
     #[track_caller]
-    pub fn admin(&self, database: &str, sql: &str) -> String {
+    pub fn run_as_superuser(&self, database: &str, sql: &str) -> String {
         psql(&self.admin_url(database), sql)
     }
 
     /// Starts a streaming standby and returns its port.
-    pub fn standby(&self) -> u16 {
+    pub fn start_standby(&self) -> u16 {
         let port = free_port();
         run(&mut self.command(&format!("pg_basebackup -D standby -R -N -c fast -d {}", self.admin_url("postgres"))));
-        self.control(&format!("start -D standby -o -p{port}"));
+        self.run_pg_ctl(&format!("start -D standby -o -p{port}"));
         port
     }
 
     /// Starts PgBouncer in transaction mode, with one server connection that all clients share. Returns its port.
-    pub fn bouncer(&mut self) -> u16 {
+    pub fn start_pgbouncer(&mut self) -> u16 {
         let port = free_port();
         let settings = format!(
             "[databases]\nplain = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\

@@ -49,7 +49,7 @@ pub fn signal(pid: u32, name: &str) {
 
 /// Sends SIGSTOP, and waits until the process has stopped.
 #[track_caller]
-pub fn stop(pid: u32) {
+pub fn pause_process(pid: u32) {
     signal(pid, "STOP");
     let status = || std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     super::wait_until("the process has stopped", || status().contains("(stopped)"));

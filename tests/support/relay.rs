@@ -51,30 +51,30 @@ impl Options {
     }
 
     /// What a shell does before it becomes the relay.
-    pub fn before(&mut self, command: &str) -> &mut Self {
+    pub fn shell_prelude(&mut self, command: &str) -> &mut Self {
         self.before.push(command.to_owned());
         self
     }
 
     /// Lowers the process's limit of file descriptors, soft and hard.
-    pub fn descriptors(&mut self, count: u32) -> &mut Self {
-        self.before(&format!("ulimit -n {count}"))
+    pub fn descriptor_limit(&mut self, count: u32) -> &mut Self {
+        self.shell_prelude(&format!("ulimit -n {count}"))
     }
 
     /// SIGHUP is ignored at the start, as under `nohup`.
     pub fn nohup(&mut self) -> &mut Self {
-        self.before("trap '' HUP")
+        self.shell_prelude("trap '' HUP")
     }
 
     /// The relay is given that port, as a service manager would.
-    pub fn given(&mut self, port: &TcpListener) -> &mut Self {
+    pub fn inherit_listener(&mut self, port: &TcpListener) -> &mut Self {
         self.port = Some(port.try_clone().unwrap());
         // The shell becomes the relay, so its number is the relay's.
-        self.before("exec 3<&0 0</dev/null; export LISTEN_FDS=1 LISTEN_PID=$$")
+        self.shell_prelude("exec 3<&0 0</dev/null; export LISTEN_FDS=1 LISTEN_PID=$$")
     }
 
     /// Nobody reads stderr until [`Relay::read_stderr`].
-    pub fn unread(&mut self) -> &mut Self {
+    pub fn leave_stderr_unread(&mut self) -> &mut Self {
         self.unread = true;
         self
     }
@@ -131,7 +131,7 @@ impl Relay {
         if std::env::var_os("TEST_TLS").is_some() {
             options.tls(Certificate::shared());
         }
-        if super::old_sessions::is_default() {
+        if super::preloaded_history::is_enabled_by_default() {
             options.with_old_sessions();
         }
         configure(&mut options);
@@ -146,7 +146,7 @@ impl Relay {
         let stderr = Arc::default();
         let mut unread = child.stderr.take();
         if !options.unread {
-            collect(unread.take().unwrap(), &stderr);
+            spawn_output_collector(unread.take().unwrap(), &stderr);
         }
         let mut output = BufReader::new(child.stdout.take().unwrap());
         let stdout = Arc::new(Mutex::new(Vec::new()));
@@ -167,7 +167,7 @@ impl Relay {
         let Some(address) = address else {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("no boot line: {boot_line:?}; stderr: {}", text(&stderr));
+            panic!("no boot line: {boot_line:?}; stderr: {}", collected_text(&stderr));
         };
         let relay = Self { child, boot_line, address, token: options.token, stdout, stderr, unread };
         let mut tls_relays = TLS_RELAYS.lock().unwrap();
@@ -185,13 +185,13 @@ impl Relay {
 
     /// A relay with nothing set.
     #[track_caller]
-    pub fn plain() -> Self {
+    pub fn start_default() -> Self {
         Self::start(|_| {})
     }
 
     /// Starts a relay that validates events against the full schema.
     #[track_caller]
-    pub fn strict() -> Self {
+    pub fn start_strict() -> Self {
         Self::start(|options| {
             options.env("AEP_VALIDATE", "strict");
         })
@@ -201,7 +201,7 @@ impl Relay {
         self.address
     }
 
-    pub fn boot_line(&self) -> &str {
+    pub fn startup_message(&self) -> &str {
         &self.boot_line
     }
 
@@ -215,29 +215,29 @@ impl Relay {
 
     /// What it has written to stdout after the boot line.
     pub fn stdout(&self) -> String {
-        text(&self.stdout)
+        collected_text(&self.stdout)
     }
 
     pub fn stderr(&self) -> String {
-        text(&self.stderr)
+        collected_text(&self.stderr)
     }
 
-    /// Begins to read stderr, which was started [`Options::unread`].
+    /// Begins to read stderr, which was started [`Options::leave_stderr_unread`].
     pub fn read_stderr(&mut self) {
-        collect(self.unread.take().expect("nobody reads it"), &self.stderr);
+        spawn_output_collector(self.unread.take().expect("nobody reads it"), &self.stderr);
     }
 
     /// Resident memory in KiB.
     pub fn resident_kib(&self) -> u64 {
-        self.status_kib("VmRSS:")
+        self.proc_status_kib("VmRSS:")
     }
 
     /// The most resident memory there ever was, in KiB.
-    pub fn resident_most_kib(&self) -> u64 {
-        self.status_kib("VmHWM:")
+    pub fn peak_resident_kib(&self) -> u64 {
+        self.proc_status_kib("VmHWM:")
     }
 
-    fn status_kib(&self, name: &str) -> u64 {
+    fn proc_status_kib(&self, name: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the relay lives");
         let line = status.lines().find(|line| line.starts_with(name)).expect("resident memory is listed");
         line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a number of KiB")
@@ -288,7 +288,7 @@ impl Relay {
 
     /// Asks for the shutdown and waits for its end.
     #[track_caller]
-    pub fn term(&mut self) -> ExitStatus {
+    pub fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
         self.exit_status()
     }
@@ -316,7 +316,7 @@ impl Relay {
         all.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
         let mut http = Http::connect(self);
         http.send(request(method, target, &all, body));
-        if method == "HEAD" { http.response_to_head() } else { http.response() }
+        if method == "HEAD" { http.read_response_to_head_request() } else { http.read_response() }
     }
 
     #[track_caller]
@@ -355,7 +355,7 @@ impl Relay {
 
     /// One count of `/healthz`.
     #[track_caller]
-    pub fn count(&self, member: &str) -> u64 {
+    pub fn health_count(&self, member: &str) -> u64 {
         self.health()[member].as_u64().unwrap_or_else(|| panic!("/healthz tells {member}"))
     }
 }
@@ -404,7 +404,7 @@ fn is_setting(name: &OsStr) -> bool {
     name.to_string_lossy().starts_with("AEP_")
 }
 
-fn collect(output: impl Read + Send + 'static, to: &Arc<Mutex<Vec<u8>>>) {
+fn spawn_output_collector(output: impl Read + Send + 'static, to: &Arc<Mutex<Vec<u8>>>) {
     let sink = Arc::clone(to);
     thread::spawn(move || copy(output, &sink));
 }
@@ -416,6 +416,6 @@ fn copy(mut from: impl Read, to: &Mutex<Vec<u8>>) {
     }
 }
 
-fn text(collected: &Mutex<Vec<u8>>) -> String {
+fn collected_text(collected: &Mutex<Vec<u8>>) -> String {
     String::from_utf8_lossy(&collected.lock().unwrap()).into_owned()
 }

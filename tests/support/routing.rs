@@ -6,9 +6,9 @@ use super::{Ws, command};
 
 /// Returns the roster's entries, sorted by session.
 #[track_caller]
-pub fn roster(client: &mut Ws) -> Vec<Value> {
-    client.text(r#"{"type":"roster","id":"r"}"#);
-    let mut entries = client.json()["entries"].as_array().unwrap().clone();
+pub fn fetch_roster(client: &mut Ws) -> Vec<Value> {
+    client.send_text(r#"{"type":"roster","id":"r"}"#);
+    let mut entries = client.read_json()["entries"].as_array().unwrap().clone();
     entries.sort_by_key(|entry| entry["session"].to_string());
     entries
 }
@@ -17,14 +17,14 @@ pub fn roster(client: &mut Ws) -> Vec<Value> {
 #[track_caller]
 pub fn expect_routed(sender: &mut Ws, session: &str, to: &mut Ws) {
     let sent = command("control.cancel", session).build();
-    sender.text(&sent);
-    sender.sync();
+    sender.send_text(&sent);
+    sender.sync_with_ping();
     to.expect(&[sent]);
 }
 
 /// Sends a command to a session, and expects the error `code`.
 #[track_caller]
 pub fn expect_refused(sender: &mut Ws, session: &str, code: &str) {
-    sender.text(command("control.cancel", session).build());
+    sender.send_text(command("control.cancel", session).build());
     sender.expect_error(code);
 }

@@ -3,24 +3,24 @@
 use std::path::{Path, PathBuf};
 
 /// Returns an unused path in Cargo's directory for test files. The file name ends with `name`.
-pub fn scratch(name: &str) -> PathBuf {
-    unused_in(Path::new(env!("CARGO_TARGET_TMPDIR")), name)
+pub fn scratch_path(name: &str) -> PathBuf {
+    unused_path_in(Path::new(env!("CARGO_TARGET_TMPDIR")), name)
 }
 
-/// Creates an empty directory at a [`scratch`] path.
+/// Creates an empty directory at a [`scratch_path`] path.
 pub fn scratch_directory(name: &str) -> PathBuf {
-    let directory = scratch(name);
+    let directory = scratch_path(name);
     std::fs::create_dir_all(&directory).unwrap();
     directory
 }
 
 /// Returns an unused path in the system's temporary directory, which other users can reach and which is short enough for
 /// a Unix socket.
-pub fn system_scratch(name: &str) -> PathBuf {
-    unused_in(&std::env::temp_dir(), name)
+pub fn system_scratch_path(name: &str) -> PathBuf {
+    unused_path_in(&std::env::temp_dir(), name)
 }
 
-fn unused_in(directory: &Path, name: &str) -> PathBuf {
+fn unused_path_in(directory: &Path, name: &str) -> PathBuf {
     directory.join(format!("aep-{:016x}-{name}", getrandom::u64().unwrap()))
 }
 

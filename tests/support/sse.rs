@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use super::http::{Http, Response, query, request};
+use super::http::{Http, Response, path_with_query, request};
 use super::relay::Relay;
 use super::wait::DEADLINE;
 
@@ -35,7 +35,7 @@ impl Sse {
     /// Opens a stream with parameters, which are encoded.
     #[track_caller]
     pub fn subscribe(relay: &Relay, parameters: &[(&str, &str)]) -> Self {
-        Self::open(relay, &query("/stream", parameters))
+        Self::open(relay, &path_with_query("/stream", parameters))
     }
 
     /// Opens a stream with further request fields.
@@ -44,13 +44,13 @@ impl Sse {
         let authorization = relay.authorization();
         let mut all = fields.to_vec();
         all.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
-        let (stream, _) = Self::send(relay, &request("GET", target, &all, b""));
+        let (stream, _) = Self::open_with_request(relay, &request("GET", target, &all, b""));
         stream
     }
 
     /// Sends this request, which must open a stream; answers its head too.
     #[track_caller]
-    pub fn send(relay: &Relay, request: &[u8]) -> (Self, Response) {
+    pub fn open_with_request(relay: &Relay, request: &[u8]) -> (Self, Response) {
         let mut http = Http::connect(relay);
         http.send(request);
         Self::accept(http)
@@ -58,20 +58,20 @@ impl Sse {
 
     /// Opens a stream on a connection with a small receive buffer.
     #[track_caller]
-    pub fn narrow(relay: &Relay, parameters: &[(&str, &str)]) -> Self {
+    pub fn open_with_small_buffer(relay: &Relay, parameters: &[(&str, &str)]) -> Self {
         let authorization = relay.authorization();
         let fields: Vec<(&str, &str)> = authorization.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let mut http = Http::connect_narrow(relay);
-        http.send(request("GET", &query("/stream", parameters), &fields, b""));
+        let mut http = Http::connect_with_small_buffer(relay);
+        http.send(request("GET", &path_with_query("/stream", parameters), &fields, b""));
         Self::accept(http).0
     }
 
     /// Reads the answer to a request that was sent and must open a stream.
     #[track_caller]
     pub fn accept(mut http: Http) -> (Self, Response) {
-        let head = http.response_head();
-        assert_eq!(head.status, 200, "a stream opens: {head:?} {}", http.unread());
-        let chunked = head.field("transfer-encoding") == Some("chunked");
+        let head = http.read_response_head();
+        assert_eq!(head.status, 200, "a stream opens: {head:?} {}", http.unread_text());
+        let chunked = head.header("transfer-encoding") == Some("chunked");
         let mut stream = Self { http, chunked, pending: VecDeque::new() };
         assert_eq!(stream.next(), Some(Message::Comment("open".to_owned())), "the first message");
         (stream, head)
@@ -82,7 +82,7 @@ impl Sse {
     pub fn replay(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Message> {
         let mut all = parameters.to_vec();
         all.push(("live", "0"));
-        let mut messages = Self::subscribe(relay, &all).rest();
+        let mut messages = Self::subscribe(relay, &all).remaining_messages();
         messages.retain(|message| *message != Message::Comment("ping".to_owned()));
         let last = messages.pop();
         assert_eq!(last, Some(Message::Comment("replay-complete".to_owned())), "after {messages:?}");
@@ -94,7 +94,7 @@ impl Sse {
     #[allow(clippy::should_implement_trait, reason = "an iterator would hide the place of the failing call")]
     pub fn next(&mut self) -> Option<Message> {
         while self.pending.is_empty() {
-            let block = if self.chunked { self.http.chunk() } else { self.http.read_through(b"\n\n") }?;
+            let block = if self.chunked { self.http.read_chunk() } else { self.http.read_through(b"\n\n") }?;
             self.pending.extend(parse(&block));
         }
         self.pending.pop_front()
@@ -102,7 +102,7 @@ impl Sse {
 
     /// Returns the next message other than `: ping`.
     #[track_caller]
-    pub fn message(&mut self) -> Message {
+    pub fn next_message(&mut self) -> Message {
         let began = Instant::now();
         loop {
             match self.next().expect("a message before the end of the stream") {
@@ -114,8 +114,8 @@ impl Sse {
 
     /// The data of the next message, which must be an event.
     #[track_caller]
-    pub fn event(&mut self) -> String {
-        match self.message() {
+    pub fn next_event(&mut self) -> String {
+        match self.next_message() {
             Message::Event { data, .. } => data,
             Message::Comment(text) => panic!("expected an event, got the comment {text:?}"),
         }
@@ -123,8 +123,8 @@ impl Sse {
 
     /// The text of the next message, which must be a comment.
     #[track_caller]
-    pub fn comment(&mut self) -> String {
-        match self.message() {
+    pub fn next_comment(&mut self) -> String {
+        match self.next_message() {
             Message::Comment(text) => text,
             event => panic!("expected a comment, got {event:?}"),
         }
@@ -134,13 +134,13 @@ impl Sse {
     #[track_caller]
     pub fn expect(&mut self, events: &[impl AsRef<str>]) {
         for event in events {
-            assert_eq!(self.event(), event.as_ref());
+            assert_eq!(self.next_event(), event.as_ref());
         }
     }
 
     /// Everything up to the clean end of the body.
     #[track_caller]
-    pub fn rest(&mut self) -> Vec<Message> {
+    pub fn remaining_messages(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
         while let Some(message) = self.next() {
             messages.push(message);
@@ -186,11 +186,11 @@ fn parse(block: &[u8]) -> Vec<Message> {
     let text = std::str::from_utf8(block).expect("a stream is UTF-8");
     assert!(!text.contains('\r'), "lines end in a lone LF: {text:?}");
     let body = text.strip_suffix("\n\n").unwrap_or_else(|| panic!("not a whole number of messages: {text:?}"));
-    body.split("\n\n").map(message).collect()
+    body.split("\n\n").map(parse_message).collect()
 }
 
 #[track_caller]
-fn message(text: &str) -> Message {
+fn parse_message(text: &str) -> Message {
     let mut lines: Vec<&str> = text.split('\n').collect();
     // When to come back, on the last message of a relay that sends its clients away slowly.
     if lines.len() == 2 && lines[0].strip_prefix("retry: ").is_some_and(|ms| ms.parse::<u64>().is_ok()) {

@@ -26,8 +26,9 @@ pub struct Transport {
 }
 
 impl Transport {
-    pub(super) fn over(mut socket: TcpStream) -> Self {
-        static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| Certificate::client(&rustls::version::TLS13));
+    pub(super) fn new(mut socket: TcpStream) -> Self {
+        static CONFIG: LazyLock<Arc<ClientConfig>> =
+            LazyLock::new(|| Certificate::client_config(&rustls::version::TLS13));
         socket.set_read_timeout(Some(DEADLINE)).unwrap();
         socket.set_write_timeout(Some(DEADLINE)).unwrap();
         socket.set_nodelay(true).unwrap();
@@ -50,7 +51,7 @@ impl Transport {
     }
 
     /// Ends our side; the other stays open.
-    pub(super) fn finish(&self) -> io::Result<()> {
+    pub(super) fn shutdown_write(&self) -> io::Result<()> {
         if let Some(tls) = &self.tls {
             tls.lock().unwrap().send_close_notify();
             self.transmit(tls)?;

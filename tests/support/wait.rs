@@ -10,12 +10,12 @@ pub const DEADLINE: Duration = Duration::from_secs(20);
 /// Polls until `condition` holds; fails after [`DEADLINE`], naming what did not come.
 #[track_caller]
 pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
-    wait_within(DEADLINE, what, condition);
+    wait_with_timeout(DEADLINE, what, condition);
 }
 
 /// Polls until `condition` holds, and fails after `timeout`.
 #[track_caller]
-pub fn wait_within(timeout: Duration, what: &str, mut condition: impl FnMut() -> bool) {
+pub fn wait_with_timeout(timeout: Duration, what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + timeout;
     while !condition() {
         assert!(Instant::now() < end, "did not happen within {timeout:?}: {what}");
@@ -24,7 +24,7 @@ pub fn wait_within(timeout: Duration, what: &str, mut condition: impl FnMut() ->
 }
 
 /// Repeats a read that a signal has interrupted. The kernel does not restart one on a socket with a timeout.
-pub fn uninterrupted<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn retry_on_interrupt<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match read() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -55,60 +55,60 @@ impl Ws {
     /// Reads the answer to an upgrade that was sent, and checks it.
     #[track_caller]
     pub fn accept(mut http: Http) -> Self {
-        let head = http.response_head();
-        assert_eq!(head.status, 101, "the upgrade is accepted: {head:?} {}", http.unread());
-        assert!(head.field("upgrade").is_some_and(|value| value.eq_ignore_ascii_case("websocket")), "{head:?}");
-        assert_eq!(head.list("connection"), ["upgrade"]);
-        assert_eq!(head.field("sec-websocket-accept"), Some(ACCEPT));
-        assert_eq!(head.field("sec-websocket-extensions"), None, "no extension is agreed");
-        assert_eq!(head.field("sec-websocket-protocol"), None, "no subprotocol is agreed");
+        let head = http.read_response_head();
+        assert_eq!(head.status, 101, "the upgrade is accepted: {head:?} {}", http.unread_text());
+        assert!(head.header("upgrade").is_some_and(|value| value.eq_ignore_ascii_case("websocket")), "{head:?}");
+        assert_eq!(head.header_list("connection"), ["upgrade"]);
+        assert_eq!(head.header("sec-websocket-accept"), Some(ACCEPT));
+        assert_eq!(head.header("sec-websocket-extensions"), None, "no extension is agreed");
+        assert_eq!(head.header("sec-websocket-protocol"), None, "no subprotocol is agreed");
         Self { http }
     }
 
     /// Sends this upgrade, which must be refused, and answers the refusal.
     #[track_caller]
-    pub fn refused(relay: &Relay, request: impl AsRef<[u8]>) -> Response {
+    pub fn expect_upgrade_rejected(relay: &Relay, request: impl AsRef<[u8]>) -> Response {
         Http::exchange(relay, request).1
     }
 
     /// Upgrades and says hello with this role, as the agent `name` where the role wants one.
     #[track_caller]
-    pub fn hello(relay: &Relay, role: &str, name: &str) -> Self {
-        Self::hello_with(relay, role, name, "{}")
+    pub fn connect_as(relay: &Relay, role: &str, name: &str) -> Self {
+        Self::connect_with_capabilities(relay, role, name, "{}")
     }
 
     /// The same with these capabilities, as JSON text.
     #[track_caller]
-    pub fn hello_with(relay: &Relay, role: &str, name: &str, capabilities: &str) -> Self {
+    pub fn connect_with_capabilities(relay: &Relay, role: &str, name: &str, capabilities: &str) -> Self {
         let mut ws = Self::connect(relay);
-        ws.say_hello(role, name, capabilities);
+        ws.exchange_hello(role, name, capabilities);
         ws
     }
 
     /// Upgrades and says hello on a connection with a small receive buffer.
     #[track_caller]
-    pub fn narrow(relay: &Relay, role: &str, name: &str, capabilities: &str) -> Self {
-        let mut http = Http::connect_narrow(relay);
+    pub fn connect_with_small_buffer(relay: &Relay, role: &str, name: &str, capabilities: &str) -> Self {
+        let mut http = Http::connect_with_small_buffer(relay);
         http.send(upgrade_request(relay, &[]));
         let mut ws = Self::accept(http);
-        ws.say_hello(role, name, capabilities);
+        ws.exchange_hello(role, name, capabilities);
         ws
     }
 
     /// Sends a `hello`, and reads the relay's.
     #[track_caller]
-    pub fn say_hello(&mut self, role: &str, name: &str, capabilities: &str) {
-        self.text(format!(
+    pub fn exchange_hello(&mut self, role: &str, name: &str, capabilities: &str) {
+        self.send_text(format!(
             r#"{{"type":"hello","versions":["0.1"],"role":"{role}","identity":{{"agent":"{name}","instance":"{name}-1"}},"capabilities":{capabilities}}}"#
         ));
-        let answer = self.json();
+        let answer = self.read_json();
         assert_eq!(answer["type"], "hello", "{answer}");
     }
 
     /// A consumer with one subscription `s` to this filter.
     #[track_caller]
-    pub fn consumer(relay: &Relay, filter: &str) -> Self {
-        let mut ws = Self::hello(relay, "consumer", "watcher");
+    pub fn connect_consumer(relay: &Relay, filter: &str) -> Self {
+        let mut ws = Self::connect_as(relay, "consumer", "watcher");
         ws.subscribe("s", &format!(r#""filter":{filter}"#));
         ws
     }
@@ -118,19 +118,19 @@ impl Ws {
     pub fn subscribe(&mut self, id: &str, members: &str) {
         let comma = if members.is_empty() { "" } else { "," };
         let quoted = serde_json::to_string(id).expect("a JSON string");
-        self.text(format!(r#"{{"type":"subscribe","id":{quoted}{comma}{members}}}"#));
-        assert_eq!(self.json(), serde_json::json!({"type": "subscribed", "id": id}));
+        self.send_text(format!(r#"{{"type":"subscribe","id":{quoted}{comma}{members}}}"#));
+        assert_eq!(self.read_json(), serde_json::json!({"type": "subscribed", "id": id}));
     }
 
     /// Sends one text message in one frame.
     #[track_caller]
-    pub fn text(&mut self, text: impl AsRef<[u8]>) {
-        self.frame(true, opcode::TEXT, text.as_ref());
+    pub fn send_text(&mut self, text: impl AsRef<[u8]>) {
+        self.send_frame(true, opcode::TEXT, text.as_ref());
     }
 
     /// Sends one masked frame.
     #[track_caller]
-    pub fn frame(&mut self, fin: bool, opcode: u8, payload: &[u8]) {
+    pub fn send_frame(&mut self, fin: bool, opcode: u8, payload: &[u8]) {
         let bytes = frame_bytes(fin, opcode, payload);
         self.send(bytes);
     }
@@ -171,15 +171,15 @@ impl Ws {
 
     /// The next text message. Pings of the relay are answered on the way.
     #[track_caller]
-    pub fn message(&mut self) -> String {
+    pub fn read_text(&mut self) -> String {
         loop {
             let frame = self.recv();
             match frame.opcode {
                 opcode::TEXT => {
                     return String::from_utf8(frame.payload).expect("a text message is UTF-8");
                 }
-                opcode::PING => self.frame(true, opcode::PONG, &frame.payload),
-                opcode::CLOSE => panic!("closed instead of a message: {:?}", close_of(&frame)),
+                opcode::PING => self.send_frame(true, opcode::PONG, &frame.payload),
+                opcode::CLOSE => panic!("closed instead of a message: {:?}", close_code_and_reason(&frame)),
                 _ => {}
             }
         }
@@ -187,8 +187,8 @@ impl Ws {
 
     /// The next text message as JSON.
     #[track_caller]
-    pub fn json(&mut self) -> Value {
-        let text = self.message();
+    pub fn read_json(&mut self) -> Value {
+        let text = self.read_text();
         serde_json::from_str(&text).unwrap_or_else(|_| panic!("a message is JSON: {text:?}"))
     }
 
@@ -196,14 +196,14 @@ impl Ws {
     #[track_caller]
     pub fn expect(&mut self, messages: &[impl AsRef<str>]) {
         for message in messages {
-            assert_eq!(self.message(), message.as_ref());
+            assert_eq!(self.read_text(), message.as_ref());
         }
     }
 
     /// The next message is an `error` frame with this code; answers it.
     #[track_caller]
     pub fn expect_error(&mut self, code: &str) -> Value {
-        let error = self.json();
+        let error = self.read_json();
         assert_eq!((&error["type"], &error["code"]), (&Value::from("error"), &Value::from(code)), "{error}");
         assert!(error["detail"].as_str().is_some_and(|detail| !detail.is_empty()), "a detail in {error}");
         error
@@ -214,15 +214,15 @@ impl Ws {
     pub fn expect_close(&mut self, code: u16) {
         let frame = self.recv();
         assert_eq!(frame.opcode, opcode::CLOSE, "close {code} expected: {frame:?}");
-        assert_eq!(close_of(&frame).map(|(code, _)| code), Some(code), "{frame:?}");
+        assert_eq!(close_code_and_reason(&frame).map(|(code, _)| code), Some(code), "{frame:?}");
         self.send_if_open(frame_bytes(true, opcode::CLOSE, &code.to_be_bytes()));
-        self.http.expect_gone();
+        self.http.expect_close_or_reset();
     }
 
     /// Closes from our side: the relay answers with the same code and ends the connection.
     #[track_caller]
     pub fn close(mut self) {
-        self.frame(true, opcode::CLOSE, &1000_u16.to_be_bytes());
+        self.send_frame(true, opcode::CLOSE, &1000_u16.to_be_bytes());
         loop {
             let frame = self.recv();
             if frame.opcode == opcode::CLOSE {
@@ -230,7 +230,7 @@ impl Ws {
                 break;
             }
         }
-        self.http.expect_end();
+        self.http.expect_clean_close();
     }
 
     /// The connection alone, for bytes as they are.
@@ -242,9 +242,9 @@ impl Ws {
     /// Everything sent so far has been acted on: messages are answered in order, so the pong comes behind it.
     /// Whatever else arrives before it fails.
     #[track_caller]
-    pub fn sync(&mut self) {
-        self.text(r#"{"type":"ping","t":"sync"}"#);
-        assert_eq!(self.json(), serde_json::json!({"type": "pong", "t": "sync"}));
+    pub fn sync_with_ping(&mut self) {
+        self.send_text(r#"{"type":"ping","t":"sync"}"#);
+        assert_eq!(self.read_json(), serde_json::json!({"type": "pong", "t": "sync"}));
     }
 }
 
@@ -264,7 +264,7 @@ impl DerefMut for Ws {
 
 /// Code and reason of a close frame; nothing if it is empty.
 #[track_caller]
-fn close_of(frame: &Frame) -> Option<(u16, String)> {
+fn close_code_and_reason(frame: &Frame) -> Option<(u16, String)> {
     match frame.payload[..] {
         [] => None,
         [high, low, ref reason @ ..] => {
@@ -314,5 +314,5 @@ pub fn frame_bytes(fin: bool, opcode: u8, payload: &[u8]) -> Vec<u8> {
 pub fn tungstenite_client(relay: &Relay) -> tungstenite::WebSocket<Transport> {
     let stream = TcpStream::connect(relay.address()).expect("the relay accepts connections");
     let url = format!("ws://{}/socket", relay.address());
-    tungstenite::client(url, Transport::over(stream)).expect("the upgrade is accepted").0
+    tungstenite::client(url, Transport::new(stream)).expect("the upgrade is accepted").0
 }

@@ -10,43 +10,43 @@ use super::wait::DEADLINE;
 
 /// One connection to the relay.
 #[derive(Debug)]
-pub struct Wire {
+pub struct BufferedConnection {
     stream: Transport,
     buffer: Vec<u8>,
 }
 
-impl Wire {
+impl BufferedConnection {
     #[track_caller]
     pub fn connect(address: SocketAddr) -> Self {
         let stream = TcpStream::connect_timeout(&address, DEADLINE).expect("the relay accepts connections");
-        Self::over(stream)
+        Self::from_stream(stream)
     }
 
     /// The same with the smallest receive buffer there is, so that little is on its way to a client that does not
     /// read.
     #[track_caller]
-    pub fn connect_narrow(address: SocketAddr) -> Self {
+    pub fn connect_with_small_buffer(address: SocketAddr) -> Self {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None).unwrap();
         socket.set_recv_buffer_size(4096).unwrap();
         socket.connect_timeout(&address.into(), DEADLINE).expect("the relay accepts connections");
-        Self::over(socket.into())
+        Self::from_stream(socket.into())
     }
 
-    fn over(stream: TcpStream) -> Self {
-        Self { stream: Transport::over(stream), buffer: Vec::new() }
+    fn from_stream(stream: TcpStream) -> Self {
+        Self { stream: Transport::new(stream), buffer: Vec::new() }
     }
 
     /// Makes the kernel drop every packet for this socket, as if the machine had left the network.
     #[cfg(target_os = "linux")]
-    pub fn vanish(&self) {
+    pub fn start_dropping_packets(&self) {
         const RETURN: u16 = 6;
         let drop_all = socket2::SockFilter::new(RETURN, 0, 0, 0);
         socket2::SockRef::from(&self.stream).attach_filter(&[drop_all]).unwrap();
     }
 
-    /// Undoes [`Wire::vanish`].
+    /// Undoes [`BufferedConnection::start_dropping_packets`].
     #[cfg(target_os = "linux")]
-    pub fn reappear(&self) {
+    pub fn stop_dropping_packets(&self) {
         socket2::SockRef::from(&self.stream).detach_filter().unwrap();
     }
 
@@ -67,7 +67,7 @@ impl Wire {
 
     /// Sends in two writes, cut at `at`.
     #[track_caller]
-    pub fn send_cut(&mut self, bytes: &[u8], at: usize) {
+    pub fn send_split(&mut self, bytes: &[u8], at: usize) {
         self.send(&bytes[..at]);
         self.send(&bytes[at..]);
     }
@@ -81,13 +81,13 @@ impl Wire {
     }
 
     /// Ends our side; the other stays open.
-    pub fn finish(&mut self) {
-        self.stream.finish().expect("our side can be ended");
+    pub fn shutdown_write(&mut self) {
+        self.stream.shutdown_write().expect("our side can be ended");
     }
 
     /// Reads more bytes; false at the clean end.
     #[track_caller]
-    fn fill(&mut self) -> bool {
+    fn fill_buffer(&mut self) -> bool {
         let mut chunk = [0; 64 * 1024];
         loop {
             match self.stream.read(&mut chunk) {
@@ -98,22 +98,22 @@ impl Wire {
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                    panic!("nothing came within {DEADLINE:?}; unread so far: {:?}", self.unread())
+                    panic!("nothing came within {DEADLINE:?}; unread so far: {:?}", self.unread_text())
                 }
-                Err(error) => panic!("the connection broke ({error}); unread so far: {:?}", self.unread()),
+                Err(error) => panic!("the connection broke ({error}); unread so far: {:?}", self.unread_text()),
             }
         }
     }
 
     /// What has arrived and was not asked for yet, for messages of failures.
-    pub fn unread(&self) -> String {
+    pub fn unread_text(&self) -> String {
         String::from_utf8_lossy(&self.buffer).into_owned()
     }
 
     #[track_caller]
     pub fn read_exact(&mut self, count: usize) -> Vec<u8> {
         while self.buffer.len() < count {
-            assert!(self.fill(), "ended within a message of {count} bytes: {:?}", self.unread());
+            assert!(self.fill_buffer(), "ended within a message of {count} bytes: {:?}", self.unread_text());
         }
         self.take(count)
     }
@@ -128,7 +128,7 @@ impl Wire {
     /// The next byte; nothing at the clean end.
     #[track_caller]
     pub fn read_byte(&mut self) -> Option<u8> {
-        if self.buffer.is_empty() && !self.fill() {
+        if self.buffer.is_empty() && !self.fill_buffer() {
             return None;
         }
         Some(self.buffer.remove(0))
@@ -143,8 +143,8 @@ impl Wire {
                 return Some(self.take(searched + at + end.len()));
             }
             searched = self.buffer.len().saturating_sub(end.len() - 1);
-            if !self.fill() {
-                assert!(self.buffer.is_empty(), "ended in the middle: {:?}", self.unread());
+            if !self.fill_buffer() {
+                assert!(self.buffer.is_empty(), "ended in the middle: {:?}", self.unread_text());
                 return None;
             }
         }
@@ -153,19 +153,19 @@ impl Wire {
     /// Everything up to the clean end.
     #[track_caller]
     pub fn read_to_end(&mut self) -> Vec<u8> {
-        while self.fill() {}
+        while self.fill_buffer() {}
         std::mem::take(&mut self.buffer)
     }
 
     /// The relay has ended the connection, cleanly and without a further byte.
     #[track_caller]
-    pub fn expect_end(&mut self) {
+    pub fn expect_clean_close(&mut self) {
         let rest = self.read_to_end();
         assert!(rest.is_empty(), "expected the end, got {:?}", String::from_utf8_lossy(&rest));
     }
 
     /// The relay has ended the connection, be it by a reset: for a peer that went on sending what nobody reads.
-    pub fn expect_gone(&mut self) {
+    pub fn expect_close_or_reset(&mut self) {
         let mut chunk = [0; 4096];
         loop {
             match self.stream.read(&mut chunk) {

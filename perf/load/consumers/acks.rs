@@ -12,16 +12,16 @@ use hdrhistogram::Histogram;
 use mio::net::TcpStream;
 use mio::{Registry, Token};
 
-use super::stream_check::StreamCheck;
-use super::{ConsumerStats, Plan};
-use crate::load::arguments::Publishing;
-use crate::load::decode::Labels;
+use super::stream_check::StreamChecker;
+use super::{ConsumerPlan, ConsumerStats};
+use crate::load::arguments::PublishTransport;
+use crate::load::decode::SseLabels;
 use crate::load::event::session::{EventKey, SessionWorkload};
-use crate::load::event::{EventVerifier, Received};
+use crate::load::event::{EventVerifier, VerificationResult};
 use crate::load::failure::Failure;
 use crate::load::latencies::record;
 use crate::load::publishers::connection::{Batch, Connection};
-use crate::load::shared::Shared;
+use crate::load::run_state::RunState;
 use crate::load::target::Target;
 
 /// Maximum acknowledgements per POST, chosen to stay below the relay's request limit.
@@ -31,9 +31,9 @@ const ACKS_MAX: usize = 500;
 #[derive(Debug)]
 pub(super) struct Acknowledger {
     target: Arc<Target>,
-    shared: Arc<Shared>,
+    shared: Arc<RunState>,
     /// Indexed by consumer; empty on other transports.
-    checks: Vec<StreamCheck>,
+    checks: Vec<StreamChecker>,
     /// Indexed by consumer; `None` if it does not acknowledge.
     connections: Vec<Option<AckConnection>>,
     /// Scheduled acknowledgements as (time, consumer, event). The delay is constant, so the times ascend.
@@ -56,19 +56,20 @@ impl Acknowledger {
     /// Opens the acknowledgement connections. Their tokens follow the consumers' tokens.
     pub(super) fn open(
         target: &Arc<Target>,
-        shared: &Arc<Shared>,
-        plans: &[Plan],
+        shared: &Arc<RunState>,
+        plans: &[ConsumerPlan],
         registry: &Registry,
     ) -> Result<Self, Failure> {
         let (mut checks, mut connections) = (Vec::new(), Vec::new());
         for (index, watched) in plans.iter().filter_map(|plan| plan.session_stream.clone()).enumerate() {
-            checks.push(StreamCheck::new(Arc::clone(&watched.workload), watched.acknowledges));
+            checks.push(StreamChecker::new(Arc::clone(&watched.workload), watched.acknowledges));
             let connect = || {
                 let token = Token(plans.len() + index);
                 // Connecting one at a time keeps thousands of connections from overflowing the accept backlog.
                 let socket = target.connect()?;
                 socket.set_nonblocking(true).map_err(|error| target.connection_failure(error))?;
-                let http = Connection::new(target, Publishing::Http, TcpStream::from_std(socket), registry, token)?;
+                let http =
+                    Connection::new(target, PublishTransport::Http, TcpStream::from_std(socket), registry, token)?;
                 let (workload, session) = (watched.workload, watched.session);
                 Ok(AckConnection { http, workload, session, waiting: Vec::new(), posted: Vec::new() })
             };
@@ -78,19 +79,19 @@ impl Acknowledger {
     }
 
     /// Verifies an event and schedules any acknowledgement for it.
-    pub(super) fn read(
+    pub(super) fn verify_event(
         &mut self,
         consumer: usize,
         reader: &mut EventVerifier,
         event: &[u8],
-        labels: Option<&Labels<'_>>,
-    ) -> Received {
+        labels: Option<&SseLabels<'_>>,
+    ) -> VerificationResult {
         let (Some(check), Some(labels)) = (self.checks.get_mut(consumer), labels) else {
-            return reader.read(event, labels);
+            return reader.verify_cached(event, labels);
         };
-        let before = check.unsettled();
-        let received = check.read(reader, event, labels);
-        update_unsettled(&self.shared, before, check.unsettled());
+        let before = check.pending_count();
+        let received = check.check_event(reader, event, labels);
+        update_unsettled(&self.shared, before, check.pending_count());
         if let Some(Some(connection)) = self.connections.get(consumer) {
             let at = self.shared.now() + connection.workload.ack_delay;
             self.due.extend(check.to_ack.drain(..).map(|name| (at, consumer, name)));
@@ -99,13 +100,13 @@ impl Acknowledger {
     }
 
     /// Returns the time until the next acknowledgement is due.
-    pub(super) fn next_due(&self) -> Duration {
+    pub(super) fn time_until_next_ack(&self) -> Duration {
         let left = |&(at, ..): &(u64, usize, EventKey)| Duration::from_nanos(at.saturating_sub(self.shared.now()));
         self.due.front().map_or(Duration::MAX, left)
     }
 
     /// Sends the acknowledgements that are due. Call it after all consumers have read their input.
-    pub(super) fn acknowledge(&mut self, registry: &Registry) -> Result<(), Failure> {
+    pub(super) fn send_due_acks(&mut self, registry: &Registry) -> Result<(), Failure> {
         let now = self.shared.now();
         let mut ready = Vec::new();
         while let Some((_, consumer, name)) = self.due.pop_front_if(|(at, ..)| *at <= now) {
@@ -117,9 +118,9 @@ impl Acknowledger {
         }
         for consumer in ready {
             if let Some(check) = self.checks.get_mut(consumer) {
-                check.expire_settled(now);
+                check.expire_completed(now);
             }
-            self.post(consumer, now, registry)?;
+            self.post_acks(consumer, now, registry)?;
         }
         Ok(())
     }
@@ -143,21 +144,21 @@ impl Acknowledger {
             .on_ready(closed, registry, on_answer)
             .map_err(|error| error.into_failure(&self.target, "acknowledging"))?;
         if connection.http.in_flight() == 0 {
-            let before = check.unsettled();
+            let before = check.pending_count();
             connection.posted.drain(..).for_each(|name| check.on_acknowledged(name, now));
-            update_unsettled(&self.shared, before, check.unsettled());
+            update_unsettled(&self.shared, before, check.pending_count());
         }
-        self.post(consumer, now, registry)
+        self.post_acks(consumer, now, registry)
     }
 
     /// Sends a consumer's waiting acknowledgements, unless a request is in flight.
-    fn post(&mut self, consumer: usize, now: u64, registry: &Registry) -> Result<(), Failure> {
+    fn post_acks(&mut self, consumer: usize, now: u64, registry: &Registry) -> Result<(), Failure> {
         let Some(Some(connection)) = self.connections.get_mut(consumer) else { return Ok(()) };
         if connection.http.in_flight() > 0 || connection.waiting.is_empty() {
             return Ok(());
         }
         connection.posted.extend(connection.waiting.drain(..connection.waiting.len().min(ACKS_MAX)));
-        let acks: Vec<Vec<u8>> = connection.posted.iter().map(|name| connection.workload.ack(*name)).collect();
+        let acks: Vec<Vec<u8>> = connection.posted.iter().map(|name| connection.workload.build_ack(*name)).collect();
         let sent = connection.http.send(Batch { events: acks.len() as u64, due: now }, registry, |server, out| {
             server.push_session_post(out, &connection.session, acks.iter().map(|ack| &ack[..]));
             1
@@ -169,8 +170,8 @@ impl Acknowledger {
     pub(super) fn close(&mut self, seen: &mut ConsumerStats) {
         for check in &self.checks {
             seen.outcomes.add(&check.outcomes);
-            if check.unsettled() > 0 && !self.shared.is_publishing_stopped() {
-                seen.tally.damaged += check.unsettled();
+            if check.pending_count() > 0 && !self.shared.is_publishing_stopped() {
+                seen.tally.damaged += check.pending_count();
                 self.shared.record_problem("some tracked deliveries were neither acknowledged nor dead-lettered");
             }
         }
@@ -178,7 +179,7 @@ impl Acknowledger {
 }
 
 /// Applies a change in one stream's unsettled deliveries to the run's total.
-fn update_unsettled(shared: &Shared, before: u64, after: u64) {
+fn update_unsettled(shared: &RunState, before: u64, after: u64) {
     // A decrease wraps around, and so does the addition.
     shared.unsettled.fetch_add(after.wrapping_sub(before), Ordering::SeqCst);
 }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use mio::{Events, Poll, Token};
 
-use super::LinkStatus;
+use super::ConnectionStatus;
 use super::consumer::Consumer;
-use crate::load::check::Tally;
 use crate::load::decode::ServerMessage;
+use crate::load::delivery_check::DeliveryCounts;
 use crate::load::event::EventVerifier;
 use crate::load::failure::Failure;
-use crate::load::shared::Shared;
+use crate::load::run_state::RunState;
 use crate::load::target::Target;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
@@ -22,7 +22,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// The combined results of stalled consumers that have a cursor.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpStats {
-    pub(crate) tally: Tally,
+    pub(crate) tally: DeliveryCounts,
     pub(crate) gaps: u64,
     /// Connections that the server ended.
     pub(crate) cuts: u64,
@@ -42,24 +42,24 @@ impl CatchUpStats {
 /// The resources of the consumer thread that runs the catch-up.
 pub(super) struct CatchUp<'a> {
     pub(super) target: &'a Target,
-    pub(super) shared: &'a Shared,
+    pub(super) shared: &'a RunState,
     pub(super) poll: &'a mut Poll,
     pub(super) verifier: &'a mut EventVerifier,
     pub(super) buffer: &'a mut [u8],
 }
 
 /// A consumer that is catching up.
-struct Reader<'a> {
+struct CatchUpConsumer<'a> {
     token: Token,
     consumer: &'a mut Consumer,
     stats: CatchUpStats,
 }
 
-impl Reader<'_> {
+impl CatchUpConsumer<'_> {
     /// Returns the consumer's counts, given the number of events published and evicted in each session.
-    fn tally(&self, published: &[u64], evicted: &[u64]) -> Tally {
+    fn delivery_counts(&self, published: &[u64], evicted: &[u64]) -> DeliveryCounts {
         let excused = if self.stats.gaps > 0 { evicted } else { &[] };
-        self.consumer.check.close_after_eviction(published, excused)
+        self.consumer.check.final_counts_after_eviction(published, excused)
     }
 }
 
@@ -70,12 +70,12 @@ impl CatchUp<'_> {
         let Some(timeout) = consumers.iter().find_map(|consumer| consumer.plan.catch_up_timeout) else {
             return Ok(total);
         };
-        let mut readers: Vec<Reader<'_>> = (consumers.iter_mut().enumerate())
+        let mut readers: Vec<CatchUpConsumer<'_>> = (consumers.iter_mut().enumerate())
             .filter(|(_, consumer)| consumer.plan.catch_up_timeout.is_some() && consumer.was_open)
-            .map(|(index, consumer)| Reader { token: Token(index), consumer, stats: CatchUpStats::default() })
+            .map(|(index, consumer)| CatchUpConsumer { token: Token(index), consumer, stats: CatchUpStats::default() })
             .collect();
-        let published = self.shared.published();
-        let evicted = self.evicted(&published)?;
+        let published = self.shared.published_counts();
+        let evicted = self.evicted_counts(&published)?;
         let (mut events, mut progress_at) = (Events::with_capacity(1024), Instant::now());
         while progress_at.elapsed() < timeout {
             let mut is_complete = true;
@@ -83,7 +83,7 @@ impl CatchUp<'_> {
                 if self.read(reader)? {
                     progress_at = Instant::now();
                 }
-                is_complete &= reader.tally(&published, &evicted).lost == 0;
+                is_complete &= reader.delivery_counts(&published, &evicted).lost == 0;
             }
             if is_complete {
                 break;
@@ -96,15 +96,15 @@ impl CatchUp<'_> {
             }
         }
         // Other publishers may have caused more evictions in the meantime.
-        let evicted = self.evicted(&published)?;
+        let evicted = self.evicted_counts(&published)?;
         for reader in &readers {
-            total.add(&CatchUpStats { tally: reader.tally(&published, &evicted), ..reader.stats });
+            total.add(&CatchUpStats { tally: reader.delivery_counts(&published, &evicted), ..reader.stats });
         }
         Ok(total)
     }
 
     /// Returns how many of each session's events the relay no longer holds. A session loses its oldest events first.
-    fn evicted(&self, published: &[u64]) -> Result<Vec<u64>, Failure> {
+    fn evicted_counts(&self, published: &[u64]) -> Result<Vec<u64>, Failure> {
         let mut evicted = vec![0; published.len()];
         for server in self.target.servers() {
             let buffered = server.buffered_events()?;
@@ -118,11 +118,13 @@ impl CatchUp<'_> {
 
     /// Reads what has arrived, and resumes from the cursor if the connection has ended. Returns whether a new event
     /// arrived.
-    fn read(&mut self, Reader { token, consumer, stats }: &mut Reader<'_>) -> Result<bool, Failure> {
+    fn read(&mut self, CatchUpConsumer { token, consumer, stats }: &mut CatchUpConsumer<'_>) -> Result<bool, Failure> {
         let (mut has_new_event, mut refusal) = (false, None);
         consumer.end_stall();
         let status = consumer.on_ready(self.target, true, self.buffer, &mut |check, message| match message {
-            ServerMessage::Event(event, labels) => match check.on_event(self.verifier.read(event, labels.as_ref())) {
+            ServerMessage::Event(event, labels) => match check
+                .on_event(self.verifier.verify_cached(event, labels.as_ref()))
+            {
                 Ok(mark) => has_new_event |= mark.is_some(),
                 Err(why) => self.shared.record_problem(format!("a stalled consumer received an invalid event: {why}")),
             },
@@ -133,19 +135,19 @@ impl CatchUp<'_> {
             ServerMessage::Open | ServerMessage::Exhausted | ServerMessage::Closing(_) => {}
         });
         if let Some((status, answer)) = refusal {
-            return Err(self.target.refused("a subscription", status, answer));
+            return Err(self.target.failure_from_response("a subscription", status, answer));
         }
         match status {
-            LinkStatus::Open => return Ok(has_new_event),
-            LinkStatus::Failed(failure) => return Err(failure),
-            LinkStatus::Ended(_) => stats.cuts += 1,
-            LinkStatus::Broken(why) => {
-                consumer.check.on_damage();
+            ConnectionStatus::Open => return Ok(has_new_event),
+            ConnectionStatus::Failed(failure) => return Err(failure),
+            ConnectionStatus::Ended(_) => stats.cuts += 1,
+            ConnectionStatus::Broken(why) => {
+                consumer.check.on_corrupt_event();
                 self.shared.record_problem(format!("a stalled consumer's stream was malformed: {why}"));
             }
         }
         match consumer.connect(self.target, self.shared, self.shared.now(), self.poll.registry(), *token) {
-            LinkStatus::Failed(failure) => Err(failure),
+            ConnectionStatus::Failed(failure) => Err(failure),
             _ => Ok(has_new_event),
         }
     }

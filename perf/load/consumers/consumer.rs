@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use mio::{Registry, Token};
 
-use super::Plan;
-use super::link::{Link, LinkStatus};
-use crate::load::check::Check;
+use super::ConsumerPlan;
+use super::connection::{BufferedConnection, ConnectionStatus};
 use crate::load::decode::ServerMessage;
+use crate::load::delivery_check::DeliveryChecker;
 use crate::load::failure::{Failure, is_out_of_ports};
-use crate::load::shared::Shared;
+use crate::load::run_state::RunState;
 use crate::load::target::{CursorRequest, Subscription, Target};
 
 #[derive(Debug)]
 pub(crate) struct Consumer {
-    pub(crate) plan: Plan,
-    pub(crate) check: Check,
-    link: Option<Link>,
+    pub(crate) plan: ConsumerPlan,
+    pub(crate) check: DeliveryChecker,
+    link: Option<BufferedConnection>,
     /// Index of the current server among the targets.
     server: usize,
     /// Whether it has subscribed before, in which case a new connection resumes.
@@ -29,8 +29,8 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    pub(crate) fn new(plan: Plan) -> Self {
-        let check = Check::new(plan.follows);
+    pub(crate) fn new(plan: ConsumerPlan) -> Self {
+        let check = DeliveryChecker::new(plan.follows);
         let until_disconnect = plan.cut_every.unwrap_or(u64::MAX);
         Self { plan, check, link: None, server: 0, was_open: false, until_disconnect, began: 0 }
     }
@@ -39,12 +39,12 @@ impl Consumer {
     pub(crate) fn connect(
         &mut self,
         target: &Target,
-        shared: &Shared,
+        shared: &RunState,
         now: u64,
         registry: &Registry,
         token: Token,
-    ) -> LinkStatus {
-        self.server = if self.was_open { self.server + 1 } else { target.assign() };
+    ) -> ConnectionStatus {
+        self.server = if self.was_open { self.server + 1 } else { target.next_server_index() };
         let cursor = self.plan.uses_cursor.then(|| CursorRequest {
             initial: if self.plan.from_beginning { "start" } else { "now" },
             latest: self.check.resume_by_cursor(target.servers().count() > 1),
@@ -52,7 +52,7 @@ impl Consumer {
         let target = target.server(self.server);
         let positions = self.check.positions().map(|(session, seq)| (shared.session_name(session), seq));
         let from = (cursor.is_none() && (self.was_open || self.plan.from_beginning)).then(|| positions.collect());
-        let (out, decoder) = target.consumer(&Subscription {
+        let (out, decoder) = target.consumer_handshake(&Subscription {
             websocket: self.plan.websocket,
             filters: &self.plan.filters,
             follows: self.plan.follows,
@@ -64,12 +64,12 @@ impl Consumer {
             session: self.plan.session_stream.as_ref().map(|watched| &*watched.session),
         });
         self.began = now;
-        match Link::begin(target, (out, decoder), self.plan.stalls, registry, token) {
+        match BufferedConnection::connect(target, (out, decoder), self.plan.stalls, registry, token) {
             Ok(link) => {
                 self.link = Some(link);
-                LinkStatus::Open
+                ConnectionStatus::Open
             }
-            Err(error) => LinkStatus::Failed(connection_failure(target, error)),
+            Err(error) => ConnectionStatus::Failed(connection_failure(target, error)),
         }
     }
 
@@ -83,8 +83,8 @@ impl Consumer {
     }
 
     /// Returns the bytes read from the current connection since the last call.
-    pub(crate) fn take_received(&mut self) -> u64 {
-        self.link.as_mut().map_or(0, |link| link.stream.take_received())
+    pub(crate) fn take_received_bytes(&mut self) -> u64 {
+        self.link.as_mut().map_or(0, |link| link.stream.take_received_bytes())
     }
 
     /// Returns whether the connection has a partly received message.
@@ -121,18 +121,18 @@ impl Consumer {
         target: &Target,
         closed: bool,
         buffer: &mut [u8],
-        on: &mut dyn FnMut(&mut Check, ServerMessage<'_>),
-    ) -> LinkStatus {
-        let Self { link: Some(link), check, plan, was_open, server, .. } = self else { return LinkStatus::Open };
+        on: &mut dyn FnMut(&mut DeliveryChecker, ServerMessage<'_>),
+    ) -> ConnectionStatus {
+        let Self { link: Some(link), check, plan, was_open, server, .. } = self else { return ConnectionStatus::Open };
         let lost = |error: io::Error| {
             if *was_open {
-                LinkStatus::Ended(error.to_string())
+                ConnectionStatus::Ended(error.to_string())
             } else {
-                LinkStatus::Failed(connection_failure(target.server(*server), error))
+                ConnectionStatus::Failed(connection_failure(target.server(*server), error))
             }
         };
         if plan.stalls && link.open {
-            return link.flush().map_or_else(lost, |()| LinkStatus::Open);
+            return link.flush().map_or_else(lost, |()| ConnectionStatus::Open);
         }
         link.on_ready(closed, buffer, &mut |message| on(check, message)).unwrap_or_else(lost)
     }

@@ -1,11 +1,11 @@
 //! Runs many consumers on a few threads, each with its own `Poll`.
 //!
-//! [`Fleet`] distributes the consumers and merges their results. The threads share only [`Shared`] counters.
+//! [`ConsumerThreads`] distributes the consumers and merges their results. The threads share only [`RunState`] counters.
 
 mod acks;
 mod catch_up;
+mod connection;
 mod consumer;
-mod link;
 mod stream_check;
 mod worker;
 
@@ -18,18 +18,18 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 use super::arguments::{Binding, ConsumerArgs, Filter};
-use super::check::{Follows, Tally};
+use super::delivery_check::{DeliveryCounts, FollowedSessions};
 use super::event::session::SessionWorkload;
 use super::event::source_name;
 use super::failure::Failure;
 use super::latencies::{Latencies, add_histogram};
-use super::shared::Shared;
-use super::span::nanoseconds;
+use super::phase_stats::nanosecond_histogram;
+use super::run_state::RunState;
 use super::target::Target;
 
 pub(crate) use catch_up::CatchUpStats;
-pub(crate) use link::{Link, LinkStatus};
-use stream_check::Outcomes;
+pub(crate) use connection::{BufferedConnection, ConnectionStatus};
+use stream_check::DeliveryOutcomes;
 use worker::ConsumerWorker;
 
 /// A filter with this many session names fits in the URLs that proxies accept by default.
@@ -37,13 +37,13 @@ const LISTED_SESSIONS_MAX: u32 = 64;
 
 /// The configuration of one consumer.
 #[derive(Debug, Clone)]
-pub(crate) struct Plan {
+pub(crate) struct ConsumerPlan {
     pub(crate) websocket: bool,
     /// Offers compression.
     pub(crate) compress: bool,
     /// Subscribes and resumes with a cursor.
     pub(crate) uses_cursor: bool,
-    pub(crate) follows: Follows,
+    pub(crate) follows: FollowedSessions,
     /// The consumer's `attr-match` filters.
     pub(crate) filters: Arc<[String]>,
     /// Stops reading once subscribed.
@@ -58,9 +58,9 @@ pub(crate) struct Plan {
     pub(crate) session_stream: Option<SessionStream>,
 }
 
-impl Plan {
+impl ConsumerPlan {
     /// Returns the plan of an SSE consumer that reads live events on one connection.
-    pub(crate) fn new(follows: Follows, filters: Arc<[String]>) -> Self {
+    pub(crate) fn new(follows: FollowedSessions, filters: Arc<[String]>) -> Self {
         Self {
             websocket: false,
             compress: false,
@@ -76,7 +76,7 @@ impl Plan {
     }
 
     /// Applies the connection options to consumer number `index`.
-    fn connected_as(self, arguments: &ConsumerArgs, index: u32) -> Self {
+    fn with_connection_options(self, arguments: &ConsumerArgs, index: u32) -> Self {
         let websocket = match arguments.binding {
             Binding::Sse => false,
             Binding::Ws => true,
@@ -95,34 +95,38 @@ pub(crate) struct SessionStream {
     pub(crate) acknowledges: bool,
 }
 
-pub(crate) fn plans(arguments: &ConsumerArgs, shared: &Shared) -> Vec<Plan> {
-    numbered_plans(arguments, shared, 0..arguments.consumers)
+pub(crate) fn plan_consumers(arguments: &ConsumerArgs, shared: &RunState) -> Vec<ConsumerPlan> {
+    plan_numbered_consumers(arguments, shared, 0..arguments.consumers)
 }
 
 /// Plans the consumers with these numbers. A consumer's number decides its transport and its sessions.
-pub(crate) fn numbered_plans(arguments: &ConsumerArgs, shared: &Shared, numbers: Range<u32>) -> Vec<Plan> {
+pub(crate) fn plan_numbered_consumers(
+    arguments: &ConsumerArgs,
+    shared: &RunState,
+    numbers: Range<u32>,
+) -> Vec<ConsumerPlan> {
     let sessions = shared.session_count();
-    let everything: Arc<[String]> = run_filter(shared);
+    let everything: Arc<[String]> = filter_for_run(shared);
     let plan = |index: u32| {
         let follows = match arguments.filter {
-            Filter::All => Follows::all(sessions),
+            Filter::All => FollowedSessions::all(sessions),
             Filter::Sessions(count) => {
                 let first = (u64::from(index) * u64::from(count) % u64::from(sessions)) as u32;
-                Follows { first, count, of: sessions }
+                FollowedSessions { first, count, of: sessions }
             }
         };
-        let unused = arguments.distinct_filters.then(|| unused_session(shared, index));
+        let unused = arguments.distinct_filters.then(|| unused_session_name(shared, index));
         let filters = match (arguments.filter, &unused) {
             (Filter::All, None) => Arc::clone(&everything),
             _ => session_filter(follows.sessions().map(|session| shared.session_name(session)).chain(unused)),
         };
-        Plan::new(follows, filters).connected_as(arguments, index)
+        ConsumerPlan::new(follows, filters).with_connection_options(arguments, index)
     };
     numbers.map(plan).collect()
 }
 
 /// Returns a filter for all events of the run, which leaves out those of other publishers if a filter can.
-fn run_filter(shared: &Shared) -> Arc<[String]> {
+fn filter_for_run(shared: &RunState) -> Arc<[String]> {
     let sessions = shared.session_count();
     match shared.replay {
         None => Arc::new([serde_json::json!({ "source": source_name(shared.run) }).to_string()]),
@@ -133,16 +137,17 @@ fn run_filter(shared: &Shared) -> Arc<[String]> {
 }
 
 /// Plans `count` consumers whose filter matches no event.
-pub(crate) fn quiet_plans(arguments: &ConsumerArgs, shared: &Shared, count: u32) -> Vec<Plan> {
+pub(crate) fn plan_quiet_consumers(arguments: &ConsumerArgs, shared: &RunState, count: u32) -> Vec<ConsumerPlan> {
     let plan = |index: u32| {
-        let session = unused_session(shared, if arguments.distinct_filters { index } else { 0 });
-        Plan::new(Follows::none(), session_filter(std::iter::once(session))).connected_as(arguments, index)
+        let session = unused_session_name(shared, if arguments.distinct_filters { index } else { 0 });
+        ConsumerPlan::new(FollowedSessions::none(), session_filter(std::iter::once(session)))
+            .with_connection_options(arguments, index)
     };
     (0..count).map(plan).collect()
 }
 
 /// Returns the name of a session in which nothing is published.
-fn unused_session(shared: &Shared, number: u32) -> String {
+fn unused_session_name(shared: &RunState, number: u32) -> String {
     format!("{}unused-{:08x}-{number}", shared.session_prefix, shared.run)
 }
 
@@ -153,7 +158,7 @@ fn session_filter(names: impl Iterator<Item = String>) -> Arc<[String]> {
 /// The combined results of consumers.
 #[derive(Debug)]
 pub(crate) struct ConsumerStats {
-    pub(crate) tally: Tally,
+    pub(crate) tally: DeliveryCounts,
     pub(crate) latency: Latencies,
     /// Nanoseconds from connecting to being subscribed.
     pub(crate) opening: Latencies,
@@ -172,14 +177,14 @@ pub(crate) struct ConsumerStats {
     pub(crate) stalled_shed: u64,
     pub(crate) caught_up: CatchUpStats,
     /// The outcomes of tracked deliveries. `acknowledging` has the acknowledgements' response times in nanoseconds.
-    pub(crate) outcomes: Outcomes,
+    pub(crate) outcomes: DeliveryOutcomes,
     pub(crate) acknowledging: Histogram<u64>,
 }
 
 impl ConsumerStats {
     pub(crate) fn new() -> Self {
         Self {
-            tally: Tally::default(),
+            tally: DeliveryCounts::default(),
             latency: Latencies::new(),
             opening: Latencies::new(),
             cuts: 0,
@@ -190,8 +195,8 @@ impl ConsumerStats {
             stalled_cut: 0,
             stalled_shed: 0,
             caught_up: CatchUpStats::default(),
-            outcomes: Outcomes::default(),
-            acknowledging: nanoseconds(),
+            outcomes: DeliveryOutcomes::default(),
+            acknowledging: nanosecond_histogram(),
         }
     }
 
@@ -214,23 +219,23 @@ impl ConsumerStats {
 
 /// The running consumer threads.
 #[derive(Debug)]
-pub(crate) struct Fleet {
-    shared: Arc<Shared>,
+pub(crate) struct ConsumerThreads {
+    shared: Arc<RunState>,
     workers: Vec<JoinHandle<ConsumerStats>>,
     stop: Arc<std::sync::atomic::AtomicBool>,
 }
 
-impl Fleet {
+impl ConsumerThreads {
     /// Starts `plans` on `threads` threads, opening at most `ramp` connections per second.
     pub(crate) fn start(
         target: &Arc<Target>,
-        shared: &Arc<Shared>,
-        plans: Vec<Plan>,
+        shared: &Arc<RunState>,
+        plans: Vec<ConsumerPlan>,
         threads: usize,
         ramp: Option<f64>,
     ) -> Result<Self, Failure> {
         let threads = threads.clamp(1, plans.len().max(1));
-        let mut shares: Vec<Vec<Plan>> = (0..threads).map(|_| Vec::new()).collect();
+        let mut shares: Vec<Vec<ConsumerPlan>> = (0..threads).map(|_| Vec::new()).collect();
         for (index, plan) in plans.into_iter().enumerate() {
             if let Some(share) = shares.get_mut(index % threads) {
                 share.push(plan);
@@ -264,7 +269,7 @@ impl Fleet {
     }
 }
 
-impl Drop for Fleet {
+impl Drop for ConsumerThreads {
     /// Closes the connections of a run that has failed, so that they do not load the server during the next one.
     fn drop(&mut self) {
         if !self.workers.is_empty() {

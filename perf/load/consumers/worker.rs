@@ -13,12 +13,12 @@ use mio::{Events, Poll, Token};
 use super::acks::Acknowledger;
 use super::catch_up::CatchUp;
 use super::consumer::Consumer;
-use super::{ConsumerStats, LinkStatus, Plan};
-use crate::load::arguments::Kind;
+use super::{ConnectionStatus, ConsumerPlan, ConsumerStats};
+use crate::load::arguments::ServerKind;
 use crate::load::decode::ServerMessage;
-use crate::load::event::{EventVerifier, Received};
+use crate::load::event::{EventVerifier, VerificationResult};
 use crate::load::failure::Failure;
-use crate::load::shared::Shared;
+use crate::load::run_state::RunState;
 use crate::load::target::Target;
 
 /// Maximum connections being opened per thread, to stay below any server's accept backlog.
@@ -36,7 +36,7 @@ const STALLED_BYTES_MAX: usize = 1 << 30;
 #[derive(Debug)]
 pub(crate) struct ConsumerWorker {
     target: Arc<Target>,
-    shared: Arc<Shared>,
+    shared: Arc<RunState>,
     stop: Arc<AtomicBool>,
     poll: Poll,
     consumers: Vec<Consumer>,
@@ -67,13 +67,13 @@ struct ReadSummary {
 impl ConsumerWorker {
     pub(crate) fn new(
         target: Arc<Target>,
-        shared: Arc<Shared>,
+        shared: Arc<RunState>,
         stop: Arc<AtomicBool>,
-        plans: Vec<Plan>,
+        plans: Vec<ConsumerPlan>,
         ramp: Option<f64>,
     ) -> Result<Self, Failure> {
         let reader =
-            EventVerifier::new(shared.run).with_prefix(&shared.session_prefix).replaying(shared.replay.clone());
+            EventVerifier::new(shared.run).with_prefix(&shared.session_prefix).with_replay(shared.replay.clone());
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
         Ok(Self {
             acknowledger: Acknowledger::open(&target, &shared, &plans, poll.registry())?,
@@ -96,7 +96,7 @@ impl ConsumerWorker {
         let mut buffer = vec![0; BUFFER_BYTES];
         let start = self.shared.now();
         while !self.stop.load(Ordering::Relaxed) && !self.shared.is_stopped() {
-            let timeout = self.open_more(start).min(self.acknowledger.next_due());
+            let timeout = self.open_more_connections(start).min(self.acknowledger.time_until_next_ack());
             match self.poll.poll(&mut events, Some(timeout)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     self.shared.fail(Failure::Local("polling", error));
@@ -108,7 +108,7 @@ impl ConsumerWorker {
                 self.on_ready(event.token().0, event.is_read_closed(), &mut buffer);
             }
             self.shared.longest_read_pass.fetch_max(self.shared.now() - began, Ordering::Relaxed);
-            if let Err(failure) = self.acknowledger.acknowledge(self.poll.registry()) {
+            if let Err(failure) = self.acknowledger.send_due_acks(self.poll.registry()) {
                 self.shared.fail(failure);
             }
         }
@@ -129,7 +129,7 @@ impl ConsumerWorker {
     }
 
     /// Starts as many connections as `ramp` and `OPENING_MAX` allow. Returns the timeout for the next poll.
-    fn open_more(&mut self, start: u64) -> Duration {
+    fn open_more_connections(&mut self, start: u64) -> Duration {
         while self.opening < OPENING_MAX && !self.waiting.is_empty() {
             let now = self.shared.now();
             let allowed = self.ramp.map_or(u64::MAX, |ramp| ((now - start) as f64 / 1e9 * ramp) as u64);
@@ -141,7 +141,7 @@ impl ConsumerWorker {
             self.begun += 1;
             self.opening += 1;
             if consumer.was_open && !consumer.plan.uses_cursor {
-                self.shared.on_undelivered(consumer.check.on_resume());
+                self.shared.subtract_delivered(consumer.check.on_resume());
             }
             let status = consumer.connect(&self.target, &self.shared, now, self.poll.registry(), Token(index));
             self.on_status(index, status);
@@ -163,10 +163,10 @@ impl ConsumerWorker {
             (consumer.plan.from_beginning, !consumer.was_open && !consumer.plan.stalls);
         let status = consumer.on_ready(target, closed, buffer, &mut |check, message| match message {
             ServerMessage::Event(event, labels) => {
-                let received = acknowledger.read(index, reader, event, labels.as_ref());
-                summary.events += u64::from(received != Received::Foreign);
+                let received = acknowledger.verify_event(index, reader, event, labels.as_ref());
+                summary.events += u64::from(received != VerificationResult::Foreign);
                 // The session transport sends events of its own, which belong to this run.
-                if received == Received::Foreign && target.kind != Kind::Sessions {
+                if received == VerificationResult::Foreign && target.kind != ServerKind::Sessions {
                     shared.foreign_bytes.fetch_add(event.len() as u64, Ordering::Relaxed);
                 }
                 match check.on_event(received) {
@@ -185,7 +185,7 @@ impl ConsumerWorker {
                 summary.opened = true;
                 // This cannot be deferred, because the first event may be in the same read.
                 if std::mem::take(&mut is_joining) {
-                    check.skip_to(|session| shared.on_follower(session, from_beginning));
+                    check.skip_to(|session| shared.add_follower(session, from_beginning));
                 }
             }
             ServerMessage::Dropped(count) => {
@@ -196,7 +196,7 @@ impl ConsumerWorker {
             ServerMessage::Cursor(cursor) => check.on_cursor(cursor),
             ServerMessage::Gap => {
                 seen.gaps += 1;
-                let covered = check.on_gap(&shared.published());
+                let covered = check.on_gap(&shared.published_counts());
                 shared.excused.fetch_add(covered, Ordering::Relaxed);
                 summary.delivered += covered;
             }
@@ -204,20 +204,20 @@ impl ConsumerWorker {
             ServerMessage::Closing(reason) => summary.close_reason = Some(reason.to_owned()),
             ServerMessage::Refused(status, answer) => summary.refused = Some((status, answer)),
         });
-        shared.wire_bytes.fetch_add(consumer.take_received(), Ordering::Relaxed);
+        shared.wire_bytes.fetch_add(consumer.take_received_bytes(), Ordering::Relaxed);
         shared.event_bytes.fetch_add(summary.event_bytes, Ordering::Relaxed);
         if summary.opened && !consumer.is_open() {
             self.on_open(index, now);
         }
         if let Some((status, answer)) = summary.refused {
-            self.shared.fail(self.target.refused("a subscription", status, answer));
+            self.shared.fail(self.target.failure_from_response("a subscription", status, answer));
             return;
         }
         if summary.delivered > 0 {
             self.shared.on_delivered(summary.delivered);
         }
         let status = match (status, summary.close_reason) {
-            (LinkStatus::Ended(_), Some(reason)) => LinkStatus::Ended(reason),
+            (ConnectionStatus::Ended(_), Some(reason)) => ConnectionStatus::Ended(reason),
             (status, _) => status,
         };
         self.on_status(index, status);
@@ -236,15 +236,15 @@ impl ConsumerWorker {
         self.shared.open.fetch_add(u64::from(first), Ordering::SeqCst);
     }
 
-    fn on_status(&mut self, index: usize, status: LinkStatus) {
+    fn on_status(&mut self, index: usize, status: ConnectionStatus) {
         let Some(consumer) = self.consumers.get_mut(index) else { return };
-        if matches!(status, LinkStatus::Broken(_)) {
-            consumer.check.on_damage();
+        if matches!(status, ConnectionStatus::Broken(_)) {
+            consumer.check.on_corrupt_event();
         }
         match status {
-            LinkStatus::Open => {}
-            LinkStatus::Failed(failure) => self.shared.fail(failure),
-            LinkStatus::Ended(why) | LinkStatus::Broken(why) => {
+            ConnectionStatus::Open => {}
+            ConnectionStatus::Failed(failure) => self.shared.fail(failure),
+            ConnectionStatus::Ended(why) | ConnectionStatus::Broken(why) => {
                 let (is_open, was_open) = (consumer.is_open(), consumer.was_open);
                 consumer.disconnect();
                 if !is_open {
@@ -293,14 +293,14 @@ impl ConsumerWorker {
         self.consumers.retain(|consumer| consumer.plan.catch_up_timeout.is_none());
         self.drain_stalled(buffer);
         self.acknowledger.close(&mut self.seen);
-        let published = self.shared.published();
+        let published = self.shared.published_counts();
         for consumer in &mut self.consumers {
             if consumer.plan.stalls {
                 self.seen.stalled_cut += u64::from(consumer.was_open && !consumer.is_open());
             } else if consumer.was_open {
                 // If the run was cut short, the rest of a message may still be on its way.
                 let is_truncated = consumer.is_mid_message() && !self.shared.is_publishing_stopped();
-                self.seen.tally.add(&consumer.check.close(&published, is_truncated));
+                self.seen.tally.add(&consumer.check.final_counts(&published, is_truncated));
             }
             consumer.reset();
         }

@@ -5,32 +5,32 @@
 
 use memchr::{memchr, memmem};
 
-use super::http::{Body, Head, HeadReader};
+use super::http::{BodyDecoder, HeadReader, ResponseHead};
 use super::inflate::GzipBody;
-use super::{Labels, MESSAGE_BYTES_MAX, MessageHandler, ProtocolError, ServerMessage, excerpt};
+use super::{MESSAGE_BYTES_MAX, MessageHandler, ProtocolError, ServerMessage, SseLabels, excerpt};
 
 /// A session whose gap notice stands in for `: open`, which the reference relay does not send.
 pub(crate) const MARKER_SESSION: &str = "aep-load-marker";
 
 #[derive(Debug)]
-pub(crate) struct EventStream {
+pub(crate) struct SseDecoder {
     state: State,
     gzip: Option<Box<GzipBody>>,
-    messages: Messages,
+    messages: MessageSplitter,
 }
 
 #[derive(Debug)]
 enum State {
     Head(HeadReader),
-    Body(Body),
+    Body(BodyDecoder),
     /// An error response: its status, its body's framing and the text so far.
-    Refusal(u16, Body, Vec<u8>),
+    Refusal(u16, BodyDecoder, Vec<u8>),
 }
 
-impl EventStream {
+impl SseDecoder {
     /// Creates a decoder. A relay's stream opens with the comment `open`, and another server's with its headers.
-    pub(crate) fn new(dialect: Dialect) -> Self {
-        let messages = Messages { dialect, pending: Vec::new(), joined: Vec::new() };
+    pub(crate) fn new(dialect: SseDialect) -> Self {
+        let messages = MessageSplitter { dialect, pending: Vec::new(), joined: Vec::new() };
         Self { state: State::Head(HeadReader::default()), gzip: None, messages }
     }
 
@@ -56,7 +56,7 @@ impl EventStream {
             State::Head(_) => {}
             State::Body(body) => {
                 while !rest.is_empty() && !body.is_done() {
-                    let piece = body.next(&mut rest)?;
+                    let piece = body.next_content(&mut rest)?;
                     match &mut self.gzip {
                         Some(gzip) => gzip.feed(piece, &mut |text| self.messages.feed(text, on))?,
                         None => self.messages.feed(piece, on)?,
@@ -65,7 +65,7 @@ impl EventStream {
             }
             State::Refusal(status, body, text) => {
                 while !rest.is_empty() && !body.is_done() {
-                    let piece = body.next(&mut rest)?;
+                    let piece = body.next_content(&mut rest)?;
                     if text.len() < 1024 {
                         text.extend_from_slice(piece);
                     }
@@ -78,8 +78,8 @@ impl EventStream {
         Ok(())
     }
 
-    fn on_head(&mut self, head: &Head, on: MessageHandler<'_>) -> Result<State, ProtocolError> {
-        let body = head.body()?;
+    fn on_head(&mut self, head: &ResponseHead, on: MessageHandler<'_>) -> Result<State, ProtocolError> {
+        let body = head.body_decoder()?;
         if head.status != 200 {
             if body.is_done() {
                 on(ServerMessage::Refused(head.status, String::new()));
@@ -90,7 +90,7 @@ impl EventStream {
             return Err(ProtocolError::new("the response is not an SSE stream"));
         }
         self.gzip = (head.header("content-encoding") == Some("gzip")).then(|| Box::new(GzipBody::new()));
-        if self.messages.dialect == Dialect::Any {
+        if self.messages.dialect == SseDialect::Any {
             on(ServerMessage::Open);
         }
         Ok(State::Body(body))
@@ -99,7 +99,7 @@ impl EventStream {
 
 /// The variant of SSE that the server sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum SseDialect {
     /// The activity relay.
     Relay,
     /// The activity relay with cursors: events have no name, and notices are named messages.
@@ -120,15 +120,15 @@ struct Fields<'a> {
 
 /// Splits a response body into SSE messages.
 #[derive(Debug)]
-struct Messages {
-    dialect: Dialect,
+struct MessageSplitter {
+    dialect: SseDialect,
     /// An incomplete message.
     pending: Vec<u8>,
     /// Multi-line data, joined.
     joined: Vec<u8>,
 }
 
-impl Messages {
+impl MessageSplitter {
     fn feed(&mut self, piece: &[u8], on: MessageHandler<'_>) -> Result<(), ProtocolError> {
         let mut rest = piece;
         if !self.pending.is_empty() {
@@ -166,7 +166,7 @@ impl Messages {
     fn on_message(&mut self, message: &[u8], on: MessageHandler<'_>) -> Result<(), ProtocolError> {
         let unrecognized = || ProtocolError::new(format!("received an unrecognized SSE message: {}", excerpt(message)));
         let mut fields = Fields::default();
-        let (mut is_comment, mut has_retry, is_relay) = (false, false, self.dialect != Dialect::Any);
+        let (mut is_comment, mut has_retry, is_relay) = (false, false, self.dialect != SseDialect::Any);
         self.joined.clear();
         let mut rest = message.get(..message.len() - 1).unwrap_or_default();
         while let Some(end) = memchr(b'\n', rest) {
@@ -221,18 +221,18 @@ impl Messages {
         if has_retry && matches!(fields, Fields { data: None, id: None, name: None }) {
             return Ok(());
         }
-        if self.dialect == Dialect::Cursors {
+        if self.dialect == SseDialect::Cursors {
             return on_cursor_message(&fields, is_comment, on).ok_or_else(unrecognized);
         }
         match (fields.data, fields.id, fields.name) {
             (Some(data), Some(id), Some(name)) if !is_comment => {
-                on(ServerMessage::Event(data, Some(Labels { id, name })))
+                on(ServerMessage::Event(data, Some(SseLabels { id, name })))
             }
-            (Some(data), None, Some(name)) if !is_comment && self.dialect == Dialect::Sessions => {
-                on(ServerMessage::Event(data, Some(Labels { id: b"", name })));
+            (Some(data), None, Some(name)) if !is_comment && self.dialect == SseDialect::Sessions => {
+                on(ServerMessage::Event(data, Some(SseLabels { id: b"", name })));
             }
             (None, None, None) if is_comment => {}
-            (None, Some(_), None) if !is_comment && self.dialect == Dialect::Sessions => {}
+            (None, Some(_), None) if !is_comment && self.dialect == SseDialect::Sessions => {}
             _ => return Err(unrecognized()),
         }
         Ok(())
@@ -262,13 +262,13 @@ fn on_cursor_message(fields: &Fields<'_>, is_comment: bool, on: MessageHandler<'
 }
 
 /// Handles a comment. Returns whether the protocol defines it.
-fn on_comment(dialect: Dialect, comment: &[u8], on: MessageHandler<'_>) -> bool {
+fn on_comment(dialect: SseDialect, comment: &[u8], on: MessageHandler<'_>) -> bool {
     let comment = std::str::from_utf8(comment).unwrap_or_default();
-    let is_session = dialect == Dialect::Sessions;
+    let is_session = dialect == SseDialect::Sessions;
     match comment.split_once(' ').unwrap_or((comment, "")) {
         ("open", "") => on(ServerMessage::Open),
         ("heartbeat", "") if is_session => {}
-        ("live", "") if dialect == Dialect::Cursors => {}
+        ("live", "") if dialect == SseDialect::Cursors => {}
         ("ping" | "replay-complete" | "dropped", _) if is_session => return false,
         ("dropped", count) if count.bytes().all(|byte| byte.is_ascii_digit()) => match count.parse() {
             Ok(count) => on(ServerMessage::Dropped(count)),
@@ -289,25 +289,25 @@ mod tests {
     use super::super::testing::{assert_decodes, decode_in_pieces};
     use super::*;
 
-    fn stream() -> Decoder {
-        Decoder::EventStream(EventStream::new(Dialect::Relay))
+    fn relay_decoder() -> Decoder {
+        Decoder::EventStream(SseDecoder::new(SseDialect::Relay))
     }
 
-    fn other() -> Decoder {
-        Decoder::EventStream(EventStream::new(Dialect::Any))
+    fn other_server_decoder() -> Decoder {
+        Decoder::EventStream(SseDecoder::new(SseDialect::Any))
     }
 
     const HEAD: &str = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n";
 
     /// Builds a response with one chunk per text.
-    fn chunks(texts: &[&str]) -> Vec<u8> {
+    fn chunked_response(texts: &[&str]) -> Vec<u8> {
         let body: String = texts.iter().map(|text| format!("{:x}\r\n{text}\r\n", text.len())).collect();
         format!("{HEAD}{body}").into_bytes()
     }
 
     #[test]
     fn events_and_comments_decode_at_any_split() {
-        let input = chunks(&[
+        let input = chunked_response(&[
             ": open\n\n",
             "id: s:0:1\nevent: tool.output\ndata: {\"a\":1}\n\n",
             ": ping\n\n: dropped 12\n\nid: s:0:2\nevent: a.b\ndata: {}\n\n",
@@ -322,7 +322,7 @@ mod tests {
             "exhausted",
             "goodbye shutting-down",
         ];
-        assert_decodes(stream, &input, &expected);
+        assert_decodes(relay_decoder, &input, &expected);
     }
 
     #[test]
@@ -343,47 +343,50 @@ mod tests {
             ": dropped +1\n\n",
             ": open 1\n\n",
         ] {
-            let (all, _, result) = decode_in_pieces(stream(), &chunks(&[message]), 1000);
+            let (all, _, result) = decode_in_pieces(relay_decoder(), &chunked_response(&[message]), 1000);
             assert!(result.is_err(), "{message:?}: {all:?}");
         }
     }
 
     #[test]
     fn session_streams_allow_events_without_id_and_ids_without_data() {
-        let stream = || Decoder::EventStream(EventStream::new(Dialect::Sessions));
-        let input = chunks(&[
+        let stream = || Decoder::EventStream(SseDecoder::new(SseDialect::Sessions));
+        let input = chunked_response(&[
             ": open\n\nid: a\n\nevent: session.ready\ndata: {}\n\n",
             "id: b\nevent: task.output\ndata: {}\n\n: heartbeat\n\n",
         ]);
         assert_decodes(stream, &input, &["open", "event {} of  session.ready", "event {} of b task.output"]);
         for message in [": ping\n\n", ": dropped 1\n\n", "data: {}\n\n", "event: a.b\n\n", "id: a\nevent: a.b\n\n"] {
-            assert!(decode_in_pieces(stream(), &chunks(&[message]), 1000).2.is_err(), "{message:?}");
+            assert!(decode_in_pieces(stream(), &chunked_response(&[message]), 1000).2.is_err(), "{message:?}");
         }
     }
 
     #[test]
     fn a_cursor_follows_its_event_and_notices_are_named_messages() {
-        let stream = || Decoder::EventStream(EventStream::new(Dialect::Cursors));
-        let input = chunks(&[
+        let stream = || Decoder::EventStream(SseDecoder::new(SseDialect::Cursors));
+        let input = chunked_response(&[
             ": open\n\nid: A\n\nevent: gap\ndata: {}\n\ndata: 1\n\nid: B\n: live\n\nid: C\ndata: 2\n\n",
             "event: dropped\ndata: {\"count\":3}\n\nretry: 10\nevent: closing\ndata: {\"reason\":\"busy\"}\n\n",
         ]);
         let expected =
             ["open", "cursor A", "gap", "event 1", "cursor B", "event 2", "cursor C", "shed 3", "goodbye busy"];
         assert_decodes(stream, &input, &expected);
-        assert!(decode_in_pieces(stream(), &chunks(&["id: s:0:1\nevent: a.b\ndata: {}\n\n"]), 1000).2.is_err());
+        assert!(
+            decode_in_pieces(stream(), &chunked_response(&["id: s:0:1\nevent: a.b\ndata: {}\n\n"]), 1000).2.is_err()
+        );
     }
 
     #[test]
     fn messages_across_chunks_and_data_of_several_lines_are_joined() {
-        let input = chunks(&["id: 7\ndata: on", "e\ndata: two\n", "\ndata:three\n\nda", "ta: four\n", "\n: hi\n\n"]);
-        assert_decodes(other, &input, &["open", "event one\ntwo", "event three", "event four"]);
+        let input =
+            chunked_response(&["id: 7\ndata: on", "e\ndata: two\n", "\ndata:three\n\nda", "ta: four\n", "\n: hi\n\n"]);
+        assert_decodes(other_server_decoder, &input, &["open", "event one\ntwo", "event three", "event four"]);
     }
 
     #[test]
     fn partial_messages_are_detected() {
-        let input = chunks(&[": open\n\n", ": ping\n\n"]);
-        let mut decoder = stream();
+        let input = chunked_response(&[": open\n\n", ": ping\n\n"]);
+        let mut decoder = relay_decoder();
         let mut within = Vec::new();
         for byte in &input {
             decoder.feed(&[*byte], &mut Vec::new(), &mut |_| {}).unwrap();
@@ -394,15 +397,15 @@ mod tests {
     }
 
     #[test]
-    fn refusal_reports_its_status_and_body() {
+    fn error_response_reports_its_status_and_body() {
         let input = b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 24\r\n\r\n{\"error\":\"unauthorized\"}";
-        assert_decodes(stream, input, &["refused 401 {\"error\":\"unauthorized\"}"]);
+        assert_decodes(relay_decoder, input, &["refused 401 {\"error\":\"unauthorized\"}"]);
     }
 
     #[test]
     fn wrong_content_type_is_an_error() {
         let (_, _, result) =
-            decode_in_pieces(stream(), b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>", 1000);
+            decode_in_pieces(relay_decoder(), b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>", 1000);
         assert!(result.is_err());
     }
 }

@@ -9,13 +9,13 @@ const SIZE_LINE_BYTES_MAX: usize = 256;
 
 /// A response's status and headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct ResponseHead {
     pub(crate) status: u16,
     /// Headers, with lowercase names.
     pub(crate) headers: Vec<(String, String)>,
 }
 
-impl Head {
+impl ResponseHead {
     fn parse(bytes: &[u8]) -> Result<Self, ProtocolError> {
         let text = std::str::from_utf8(bytes).map_err(|_| ProtocolError::new("the response headers are not UTF-8"))?;
         let mut lines = text.split("\r\n");
@@ -37,17 +37,17 @@ impl Head {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    pub(crate) fn body(&self) -> Result<Body, ProtocolError> {
+    pub(crate) fn body_decoder(&self) -> Result<BodyDecoder, ProtocolError> {
         if self.header("transfer-encoding").is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) {
-            return Ok(Body::Chunked(Chunked { line: Vec::new(), left: 0, place: ChunkPart::Size }));
+            return Ok(BodyDecoder::Chunked(ChunkedDecoder { line: Vec::new(), left: 0, place: ChunkPart::Size }));
         }
         match self.header("content-length") {
             Some(length) => length
                 .parse()
-                .map(Body::Length)
+                .map(BodyDecoder::Length)
                 .map_err(|_| ProtocolError::new("the response has an invalid Content-Length")),
-            None if self.status == 204 => Ok(Body::Length(0)),
-            None => Ok(Body::UntilClose),
+            None if self.status == 204 => Ok(BodyDecoder::Length(0)),
+            None => Ok(BodyDecoder::UntilClose),
         }
     }
 }
@@ -58,7 +58,7 @@ pub(crate) struct HeadReader(Vec<u8>);
 
 impl HeadReader {
     /// Adds input. Once the headers are complete, returns them and the rest of `input`.
-    pub(crate) fn feed<'a>(&mut self, input: &'a [u8]) -> Result<Option<(Head, &'a [u8])>, ProtocolError> {
+    pub(crate) fn feed<'a>(&mut self, input: &'a [u8]) -> Result<Option<(ResponseHead, &'a [u8])>, ProtocolError> {
         let known = self.0.len();
         self.0.extend_from_slice(input);
         let Some(end) = memmem::find(&self.0, b"\r\n\r\n") else {
@@ -67,7 +67,7 @@ impl HeadReader {
             }
             return Ok(None);
         };
-        let head = Head::parse(self.0.get(..end).unwrap_or_default())?;
+        let head = ResponseHead::parse(self.0.get(..end).unwrap_or_default())?;
         self.0.clear();
         Ok(Some((head, input.get((end + 4).saturating_sub(known)..).unwrap_or_default())))
     }
@@ -75,16 +75,16 @@ impl HeadReader {
 
 /// The framing state of a response body.
 #[derive(Debug)]
-pub(crate) enum Body {
+pub(crate) enum BodyDecoder {
     /// The number of bytes remaining.
     Length(u64),
-    Chunked(Chunked),
+    Chunked(ChunkedDecoder),
     UntilClose,
 }
 
 /// The state of a chunked body.
 #[derive(Debug)]
-pub(crate) struct Chunked {
+pub(crate) struct ChunkedDecoder {
     /// An incomplete size or trailer line.
     line: Vec<u8>,
     /// Bytes remaining in the chunk, including its CRLF.
@@ -100,18 +100,18 @@ enum ChunkPart {
     End,
 }
 
-impl Body {
+impl BodyDecoder {
     /// Advances `input` and returns the next piece of content, which is empty if `input` has no more.
-    pub(crate) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], ProtocolError> {
+    pub(crate) fn next_content<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], ProtocolError> {
         match self {
             Self::Length(left) => {
-                let (piece, rest) = input.split_at(clamp(*left, input.len()));
+                let (piece, rest) = input.split_at(readable_len(*left, input.len()));
                 *left -= piece.len() as u64;
                 *input = rest;
                 Ok(piece)
             }
             Self::UntilClose => Ok(std::mem::take(input)),
-            Self::Chunked(chunked) => chunked.next(input),
+            Self::Chunked(chunked) => chunked.next_content(input),
         }
     }
 
@@ -136,17 +136,17 @@ impl Body {
     }
 }
 
-impl Chunked {
-    fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], ProtocolError> {
+impl ChunkedDecoder {
+    fn next_content<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], ProtocolError> {
         loop {
             match self.place {
                 ChunkPart::End => return Ok(&[]),
                 ChunkPart::Data => {
                     // The last two bytes of `left` are the chunk's CRLF.
-                    let (taken, rest) = input.split_at(clamp(self.left, input.len()));
-                    let content = clamp(self.left.saturating_sub(2), taken.len());
+                    let (taken, rest) = input.split_at(readable_len(self.left, input.len()));
+                    let content = readable_len(self.left.saturating_sub(2), taken.len());
                     let (piece, end) = taken.split_at(content);
-                    if !is_end(end, self.left - content as u64) {
+                    if !is_chunk_terminator(end, self.left - content as u64) {
                         return Err(ProtocolError::new("an HTTP chunk's size differs from its declared length"));
                     }
                     self.left -= taken.len() as u64;
@@ -205,11 +205,11 @@ impl Chunked {
 }
 
 /// Returns whether `bytes` continue a chunk's CRLF, of which `left` bytes remain.
-fn is_end(bytes: &[u8], left: u64) -> bool {
-    bytes.is_empty() || (2 - clamp(left, 2)..).zip(bytes).all(|(place, byte)| b"\r\n".get(place) == Some(byte))
+fn is_chunk_terminator(bytes: &[u8], left: u64) -> bool {
+    bytes.is_empty() || (2 - readable_len(left, 2)..).zip(bytes).all(|(place, byte)| b"\r\n".get(place) == Some(byte))
 }
 
-fn clamp(left: u64, have: usize) -> usize {
+fn readable_len(left: u64, have: usize) -> usize {
     usize::try_from(left).map_or(have, |left| left.min(have))
 }
 
@@ -218,18 +218,18 @@ mod tests {
     use super::*;
 
     /// Decodes a response in pieces of `piece` bytes. Returns the content and whether it is complete.
-    fn content(response: &[u8], piece: usize) -> Result<(Vec<u8>, bool), ProtocolError> {
+    fn decode_body(response: &[u8], piece: usize) -> Result<(Vec<u8>, bool), ProtocolError> {
         let (mut reader, mut body, mut all) = (HeadReader::default(), None, Vec::new());
         for cut in response.chunks(piece) {
             let mut rest = cut;
             if body.is_none() {
                 let Some((head, after)) = reader.feed(cut)? else { continue };
-                body = Some(head.body()?);
+                body = Some(head.body_decoder()?);
                 rest = after;
             }
             let body = body.as_mut().unwrap();
             while !rest.is_empty() && !body.is_done() {
-                all.extend_from_slice(body.next(&mut rest)?);
+                all.extend_from_slice(body.next_content(&mut rest)?);
             }
         }
         Ok((all, body.is_some_and(|body| body.is_done())))
@@ -249,7 +249,7 @@ mod tests {
         ];
         for (response, expected, done) in cases {
             for piece in 1..=response.len() {
-                assert_eq!(content(response, piece).unwrap(), (expected.to_vec(), done), "pieces of {piece}");
+                assert_eq!(decode_body(response, piece).unwrap(), (expected.to_vec(), done), "pieces of {piece}");
             }
         }
     }
@@ -263,7 +263,7 @@ mod tests {
         for body in ["xyz\r\n", "+1\r\na\r\n", "1\na\r\n", "1\r\naa\r\n", "1\r\na\rx", "2\r\na\r\n0\r\n"] {
             let response = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{body}");
             for piece in 1..=response.len() {
-                assert!(content(response.as_bytes(), piece).is_err(), "{body:?}");
+                assert!(decode_body(response.as_bytes(), piece).is_err(), "{body:?}");
             }
         }
     }

@@ -86,7 +86,7 @@ pub(super) struct MessageInflater {
 
 impl MessageInflater {
     /// Returns an inflater if the `Sec-WebSocket-Extensions` response header accepts permessage-deflate.
-    pub(super) fn negotiated(extensions: &str) -> Option<Self> {
+    pub(super) fn from_extensions_header(extensions: &str) -> Option<Self> {
         let mut parameters = extensions.split(';').map(str::trim);
         (parameters.next()? == "permessage-deflate").then(|| Self {
             state: Decompress::new(false),
@@ -161,7 +161,8 @@ mod tests {
             std::mem::take(encoder.get_mut()).strip_suffix(&FLUSH_MARKER).unwrap().to_vec()
         });
         for (header, is_allowed) in [("client_no_context_takeover", true), ("server_no_context_takeover", false)] {
-            let mut inflater = MessageInflater::negotiated(&format!("permessage-deflate; {header}")).unwrap();
+            let mut inflater =
+                MessageInflater::from_extensions_header(&format!("permessage-deflate; {header}")).unwrap();
             assert_eq!(inflater.inflate(&first).unwrap(), text);
             assert_eq!(inflater.inflate(&second) == Ok(&text[..]), is_allowed, "{header}");
         }

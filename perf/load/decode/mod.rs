@@ -17,7 +17,7 @@ pub(crate) enum ServerMessage<'a> {
     /// The server has processed everything sent: a consumer is subscribed, or a publisher's batch is accepted.
     Open,
     /// An event, with its SSE labels if the protocol has them.
-    Event(&'a [u8], Option<Labels<'a>>),
+    Event(&'a [u8], Option<SseLabels<'a>>),
     /// This many events were dropped.
     Dropped(u64),
     /// Some events after the resume position are no longer available.
@@ -37,7 +37,7 @@ pub(crate) type MessageHandler<'a> = &'a mut dyn FnMut(ServerMessage<'_>);
 
 /// The `id:` and `event:` fields of an SSE message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Labels<'a> {
+pub(crate) struct SseLabels<'a> {
     pub(crate) id: &'a [u8],
     pub(crate) name: &'a [u8],
 }
@@ -54,9 +54,9 @@ impl ProtocolError {
 
 #[derive(Debug)]
 pub(crate) enum Decoder {
-    EventStream(event_stream::EventStream),
-    WebSocket(websocket::WebSocket),
-    Nats(nats::Nats),
+    EventStream(event_stream::SseDecoder),
+    WebSocket(websocket::WebSocketDecoder),
+    Nats(nats::NatsDecoder),
 }
 
 impl Decoder {
@@ -95,9 +95,9 @@ impl Decoder {
 
 /// A buffer for an incomplete message.
 #[derive(Debug, Default)]
-struct Pending(Vec<u8>);
+struct PartialMessage(Vec<u8>);
 
-impl Pending {
+impl PartialMessage {
     /// Passes the buffered bytes and `input` to `whole`, which returns how many it consumed, and buffers the rest.
     /// Nothing is copied if the buffer is empty and all input is consumed.
     fn feed(
@@ -131,7 +131,7 @@ fn excerpt(text: &[u8]) -> String {
 pub(crate) mod testing {
     //! Helpers that feed a decoder its input in pieces of every size.
 
-    use super::{Decoder, Labels, ProtocolError, ServerMessage};
+    use super::{Decoder, ProtocolError, ServerMessage, SseLabels};
 
     /// Decodes `input` in pieces of `piece` bytes. Returns the messages as text, the replies and the result.
     pub(crate) fn decode_in_pieces(
@@ -145,7 +145,7 @@ pub(crate) mod testing {
                 all.push(match message {
                     ServerMessage::Open => "open".to_owned(),
                     ServerMessage::Event(event, None) => format!("event {}", String::from_utf8_lossy(event)),
-                    ServerMessage::Event(event, Some(Labels { id, name })) => {
+                    ServerMessage::Event(event, Some(SseLabels { id, name })) => {
                         let [event, id, name] = [event, id, name].map(String::from_utf8_lossy);
                         format!("event {event} of {id} {name}")
                     }

@@ -2,21 +2,21 @@
 
 use memchr::memchr;
 
-use super::{MESSAGE_BYTES_MAX, MessageHandler, Pending, ProtocolError, ServerMessage, excerpt};
+use super::{MESSAGE_BYTES_MAX, MessageHandler, PartialMessage, ProtocolError, ServerMessage, excerpt};
 
 #[derive(Debug, Default)]
-pub(crate) struct Nats {
-    pending: Pending,
+pub(crate) struct NatsDecoder {
+    pending: PartialMessage,
 }
 
-impl Nats {
+impl NatsDecoder {
     pub(crate) fn feed(
         &mut self,
         input: &[u8],
         reply: &mut Vec<u8>,
         on: MessageHandler<'_>,
     ) -> Result<(), ProtocolError> {
-        self.pending.feed(input, |bytes| operations(bytes, reply, on))
+        self.pending.feed(input, |bytes| decode_operations(bytes, reply, on))
     }
 
     pub(super) fn is_mid_message(&self) -> bool {
@@ -25,7 +25,7 @@ impl Nats {
 }
 
 /// Handles the complete operations at the start of `input`. Returns their length in bytes.
-fn operations(input: &[u8], reply: &mut Vec<u8>, on: MessageHandler<'_>) -> Result<usize, ProtocolError> {
+fn decode_operations(input: &[u8], reply: &mut Vec<u8>, on: MessageHandler<'_>) -> Result<usize, ProtocolError> {
     let mut used = 0;
     loop {
         let rest = input.get(used..).unwrap_or_default();
@@ -72,22 +72,26 @@ mod tests {
     use super::super::testing::{assert_decodes, decode_in_pieces};
     use super::*;
 
-    fn nats() -> Decoder {
-        Decoder::Nats(Nats::default())
+    fn nats_decoder() -> Decoder {
+        Decoder::Nats(NatsDecoder::default())
     }
 
     #[test]
     fn messages_decode_at_any_split() {
         let input = b"INFO {\"a\":1}\r\nPONG\r\nMSG load.1 1 5\r\nhe\nlo\r\nPING\r\nMSG load.1 1 0\r\n\r\n";
-        assert_decodes(nats, input, &["open", "event he\nlo", "event "]);
-        assert_eq!(decode_in_pieces(nats(), input, 3).1, b"PONG\r\n");
+        assert_decodes(nats_decoder, input, &["open", "event he\nlo", "event "]);
+        assert_eq!(decode_in_pieces(nats_decoder(), input, 3).1, b"PONG\r\n");
     }
 
     #[test]
-    fn err_is_a_refusal_and_other_protocols_are_errors() {
-        assert_decodes(nats, b"-ERR 'Authorization Violation'\r\n", &["refused 0 -ERR 'Authorization Violation'"]);
-        assert!(decode_in_pieces(nats(), b"HTTP/1.1 400 Bad Request\r\n", 100).2.is_err());
-        assert!(decode_in_pieces(nats(), b"MSG a 1 x\r\n", 100).2.is_err());
-        assert!(decode_in_pieces(nats(), b"MSG a 1 1\r\nxyz\r\n", 100).2.is_err());
+    fn err_is_reported_as_a_rejection_and_other_protocols_fail() {
+        assert_decodes(
+            nats_decoder,
+            b"-ERR 'Authorization Violation'\r\n",
+            &["refused 0 -ERR 'Authorization Violation'"],
+        );
+        assert!(decode_in_pieces(nats_decoder(), b"HTTP/1.1 400 Bad Request\r\n", 100).2.is_err());
+        assert!(decode_in_pieces(nats_decoder(), b"MSG a 1 x\r\n", 100).2.is_err());
+        assert!(decode_in_pieces(nats_decoder(), b"MSG a 1 1\r\nxyz\r\n", 100).2.is_err());
     }
 }

@@ -1,6 +1,6 @@
 //! The WebSocket decoder for clients: the upgrade response, then frames, whose headers `tungstenite` parses.
 //!
-//! It interprets the activity relay's protocol messages, unless it was created with [`WebSocket::plain`].
+//! It interprets the activity relay's protocol messages, unless it was created with [`WebSocketDecoder::without_subscriptions`].
 
 use std::io::Cursor;
 
@@ -11,7 +11,7 @@ use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use super::http::HeadReader;
 use super::inflate::MessageInflater;
-use super::{MESSAGE_BYTES_MAX, MessageHandler, Pending, ProtocolError, ServerMessage, excerpt};
+use super::{MESSAGE_BYTES_MAX, MessageHandler, PartialMessage, ProtocolError, ServerMessage, excerpt};
 
 /// The masking key. A fixed key is safe without a proxy in front of the server under test.
 const MASK: [u8; 4] = [0x5a, 0xc3, 0x17, 0x9e];
@@ -20,7 +20,7 @@ const MASK: [u8; 4] = [0x5a, 0xc3, 0x17, 0x9e];
 const CONTROL_BYTES_MAX: usize = 125;
 
 #[derive(Debug)]
-pub(crate) struct WebSocket {
+pub(crate) struct WebSocketDecoder {
     /// The expected `Sec-WebSocket-Accept`; `None` after the upgrade.
     accept: Option<String>,
     head: HeadReader,
@@ -28,27 +28,27 @@ pub(crate) struct WebSocket {
     greeting: Vec<String>,
     /// The number of `subscribed` replies still expected. `None` passes every message on as an event.
     awaited: Option<usize>,
-    pending: Pending,
+    pending: PartialMessage,
     /// Set if the server accepted permessage-deflate.
     inflater: Option<Box<MessageInflater>>,
 }
 
-impl WebSocket {
+impl WebSocketDecoder {
     /// Creates a decoder for an upgrade request with this `key`. It sends `greeting` after the upgrade, and reports
     /// `ServerMessage::Open` after `awaited` `subscribed` replies and for each `pong`.
     pub(crate) fn new(key: &str, greeting: Vec<String>, awaited: usize) -> Self {
-        Self { awaited: Some(awaited), ..Self::plain(key, greeting) }
+        Self { awaited: Some(awaited), ..Self::without_subscriptions(key, greeting) }
     }
 
     /// Creates a decoder that reports `ServerMessage::Open` after the upgrade, and every text message as an event.
-    pub(crate) fn plain(key: &str, greeting: Vec<String>) -> Self {
+    pub(crate) fn without_subscriptions(key: &str, greeting: Vec<String>) -> Self {
         let accept = Some(derive_accept_key(key.as_bytes()));
         Self {
             accept,
             head: HeadReader::default(),
             greeting,
             awaited: None,
-            pending: Pending::default(),
+            pending: PartialMessage::default(),
             inflater: None,
         }
     }
@@ -74,7 +74,8 @@ impl WebSocket {
                 return Err(ProtocolError::new("the response has a wrong Sec-WebSocket-Accept header"));
             }
             self.accept = None;
-            self.inflater = head.header("sec-websocket-extensions").and_then(MessageInflater::negotiated).map(Box::new);
+            self.inflater =
+                head.header("sec-websocket-extensions").and_then(MessageInflater::from_extensions_header).map(Box::new);
             rest = after;
             for text in self.greeting.drain(..) {
                 push_text(reply, text.as_bytes());
@@ -84,7 +85,7 @@ impl WebSocket {
             }
         }
         let awaited = &mut self.awaited;
-        self.pending.feed(rest, |bytes| frames(bytes, self.inflater.as_deref_mut(), awaited, reply, on))
+        self.pending.feed(rest, |bytes| decode_frames(bytes, self.inflater.as_deref_mut(), awaited, reply, on))
     }
 
     pub(super) fn is_mid_message(&self) -> bool {
@@ -93,7 +94,7 @@ impl WebSocket {
 }
 
 /// Handles the complete frames at the start of `input`. Returns their length in bytes.
-fn frames(
+fn decode_frames(
     input: &[u8],
     mut inflater: Option<&mut MessageInflater>,
     awaited: &mut Option<usize>,
@@ -209,11 +210,11 @@ mod tests {
     const UPGRADE: &str = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
                            Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
 
-    fn socket() -> Decoder {
-        Decoder::WebSocket(WebSocket::new(KEY, vec!["hi".into()], 1))
+    fn websocket_decoder() -> Decoder {
+        Decoder::WebSocket(WebSocketDecoder::new(KEY, vec!["hi".into()], 1))
     }
 
-    fn answer(texts: &[&str]) -> Vec<u8> {
+    fn upgrade_with_frames(texts: &[&str]) -> Vec<u8> {
         let mut input = UPGRADE.as_bytes().to_vec();
         for text in texts {
             input.extend_from_slice(&[0x81, u8::try_from(text.len()).unwrap()]);
@@ -224,21 +225,25 @@ mod tests {
 
     #[test]
     fn events_and_frames_decode_at_any_split() {
-        let input = answer(&[
+        let input = upgrade_with_frames(&[
             r#"{"type":"hello"}"#,
             r#"{"type":"subscribed","id":"0"}"#,
             r#"{"aep":"0.1","n":1}"#,
             r#"{"type":"dropped","count":3}"#,
             r#"{"type":"closing","reason":"slow-consumer"}"#,
         ]);
-        assert_decodes(socket, &input, &["open", r#"event {"aep":"0.1","n":1}"#, "shed 3", "goodbye slow-consumer"]);
+        assert_decodes(
+            websocket_decoder,
+            &input,
+            &["open", r#"event {"aep":"0.1","n":1}"#, "shed 3", "goodbye slow-consumer"],
+        );
     }
 
     #[test]
     fn the_greeting_and_pongs_are_sent_masked() {
-        let mut input = answer(&[]);
+        let mut input = upgrade_with_frames(&[]);
         input.extend_from_slice(&[0x89, 1, b'x']);
-        let reply = decode_in_pieces(socket(), &input, 1000).1;
+        let reply = decode_in_pieces(websocket_decoder(), &input, 1000).1;
         let mut expected = vec![0x81, 0x82];
         expected.extend_from_slice(&MASK);
         expected.extend_from_slice(&[b'h' ^ MASK[0], b'i' ^ MASK[1]]);
@@ -249,15 +254,15 @@ mod tests {
     }
 
     #[test]
-    fn refusals_and_invalid_responses_are_reported() {
-        assert_eq!(decode_in_pieces(socket(), b"HTTP/1.1 503 Busy\r\n\r\n", 100).0, ["refused 503 "]);
+    fn rejected_upgrades_and_invalid_responses_are_reported() {
+        assert_eq!(decode_in_pieces(websocket_decoder(), b"HTTP/1.1 503 Busy\r\n\r\n", 100).0, ["refused 503 "]);
         let wrong = UPGRADE.replace("s3pP", "xxxx");
-        assert!(decode_in_pieces(socket(), wrong.as_bytes(), 1000).2.is_err());
-        let mut fragmented = answer(&[]);
+        assert!(decode_in_pieces(websocket_decoder(), wrong.as_bytes(), 1000).2.is_err());
+        let mut fragmented = upgrade_with_frames(&[]);
         fragmented.extend_from_slice(&[0x01, 1, b'x']);
-        assert!(decode_in_pieces(socket(), &fragmented, 1000).2.is_err());
+        assert!(decode_in_pieces(websocket_decoder(), &fragmented, 1000).2.is_err());
         for text in ["", "x", r#"{"type":"droppee","count":1}"#, r#"{"type":"dropped","cnt":1}"#, r#"{"bep":"0.1"}"#] {
-            assert!(decode_in_pieces(socket(), &answer(&[text]), 1000).2.is_err(), "{text}");
+            assert!(decode_in_pieces(websocket_decoder(), &upgrade_with_frames(&[text]), 1000).2.is_err(), "{text}");
         }
     }
 }

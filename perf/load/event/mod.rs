@@ -17,8 +17,8 @@ use memchr::arch::all::is_equal;
 use memchr::memchr;
 use memchr::memmem::Finder;
 
-use super::decode::Labels;
-use replay::Replay;
+use super::decode::SseLabels;
+use replay::TraceReplay;
 
 /// The start of every event, up to its id.
 const BEGINNING: &str = "{\"aep\":\"0.1\",\"id\":\"";
@@ -42,7 +42,7 @@ const SOME_TIME: &str = "2026-01-01T00:00:00.000Z";
 
 /// The identity and send time embedded in an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct EventMark {
     /// The run's id, which distinguishes its events from other traffic.
     pub(crate) run: u32,
     pub(crate) session: u32,
@@ -54,9 +54,9 @@ pub(crate) struct Mark {
 
 /// The result of verifying a received event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Received {
+pub(crate) enum VerificationResult {
     /// An intact event of this run.
-    Intact(Mark),
+    Intact(EventMark),
     /// An altered event of this run, with the reason.
     Damaged(&'static str),
     /// Not an event of this run.
@@ -70,7 +70,7 @@ pub(crate) type FixedText = [Vec<u8>; 4];
 #[derive(Debug)]
 pub(crate) enum EventSource {
     Generated(EventGenerator),
-    Replayed(Arc<Replay>),
+    Replayed(Arc<TraceReplay>),
 }
 
 impl EventSource {
@@ -105,11 +105,15 @@ pub(crate) struct EventGenerator {
 impl EventGenerator {
     /// Creates a generator for `sessions` sessions. Events are padded to `size` bytes, but never truncated.
     pub(crate) fn new(run: u32, sessions: u32, size: usize, attributes: Attributes<'_>, time: &str) -> Self {
-        Self::of(run, size, (0..sessions).map(|number| frame(run, number, attributes, time)).collect())
+        Self::from_fixed_text(
+            run,
+            size,
+            (0..sessions).map(|number| build_fixed_text(run, number, attributes, time)).collect(),
+        )
     }
 
     /// Creates a generator from each session's fixed text.
-    pub(crate) fn of(run: u32, size: usize, sessions: Vec<FixedText>) -> Self {
+    pub(crate) fn from_fixed_text(run: u32, size: usize, sessions: Vec<FixedText>) -> Self {
         Self { run, sessions, size, filler: vec![b'x'; size] }
     }
 
@@ -118,7 +122,7 @@ impl EventGenerator {
         let Some([before_id, after_id, before_mark, end]) = self.sessions.get(session as usize) else { return };
         let start = out.len();
         let mut digits = [0; 20];
-        let digits = decimal(&mut digits, seq);
+        let digits = format_decimal(&mut digits, seq);
         out.extend_from_slice(before_id);
         out.extend_from_slice(digits);
         out.extend_from_slice(after_id);
@@ -145,7 +149,7 @@ impl EventGenerator {
 }
 
 /// Builds the fixed text of a session's events.
-fn frame(run: u32, session: u32, attributes: Attributes<'_>, time: &str) -> FixedText {
+fn build_fixed_text(run: u32, session: u32, attributes: Attributes<'_>, time: &str) -> FixedText {
     let Attributes { kind, severity, session_prefix } = attributes;
     let severity = severity.map_or(String::new(), |level| format!(",\"severity\":\"{level}\""));
     let after_id = format!(
@@ -164,12 +168,12 @@ fn frame(run: u32, session: u32, attributes: Attributes<'_>, time: &str) -> Fixe
 
 /// Returns the smallest `--size` that all events of such a run fit in.
 pub(crate) fn event_bytes_min(sessions: u32, attributes: Attributes<'_>) -> usize {
-    unpadded_bytes(frame(0, sessions.saturating_sub(1), attributes, SOME_TIME))
+    unpadded_bytes(build_fixed_text(0, sessions.saturating_sub(1), attributes, SOME_TIME))
 }
 
 /// Returns the maximum length of an event without padding.
 fn unpadded_bytes(frame: FixedText) -> usize {
-    let generator = EventGenerator::of(0, 0, vec![frame]);
+    let generator = EventGenerator::from_fixed_text(0, 0, vec![frame]);
     let mut event = Vec::new();
     generator.write(&mut event, 0, LONGEST_SEQ, 0);
     event.len()
@@ -196,7 +200,7 @@ pub(crate) struct EventVerifier {
     /// Verified events, by checksum. Other consumers receive the same events, and comparing is cheaper than verifying.
     cached: Vec<CachedEvent>,
     /// Set if the run replays a trace.
-    replay: Option<Arc<Replay>>,
+    replay: Option<Arc<TraceReplay>>,
 }
 
 /// A verified event and its labels, if any.
@@ -205,19 +209,19 @@ struct CachedEvent {
     event: Vec<u8>,
     id: Vec<u8>,
     name: Vec<u8>,
-    mark: Option<Mark>,
+    mark: Option<EventMark>,
 }
 
 impl CachedEvent {
     /// Returns the mark if the event and its labels equal the cached ones.
-    fn read(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Option<Mark> {
+    fn mark_if_equal(&self, event: &[u8], labels: Option<&SseLabels<'_>>) -> Option<EventMark> {
         // `==` would call musl's `memcmp` in the static build, which compares one byte at a time.
         let is_same = is_equal(&self.event, event)
             && labels.is_none_or(|labels| self.id == labels.id && self.name == labels.name);
         self.mark.filter(|_| is_same)
     }
 
-    fn set(&mut self, event: &[u8], labels: Option<&Labels<'_>>, mark: Mark) {
+    fn set(&mut self, event: &[u8], labels: Option<&SseLabels<'_>>, mark: EventMark) {
         let (id, name): (&[u8], &[u8]) = labels.map_or((b"", b""), |labels| (labels.id, labels.name));
         for (cached, new) in [(&mut self.event, event), (&mut self.id, id), (&mut self.name, name)] {
             cached.clear();
@@ -245,19 +249,19 @@ impl EventVerifier {
     }
 
     /// Expects the events of `replay`, if there is one, instead of generated events.
-    pub(crate) fn replaying(self, replay: Option<Arc<Replay>>) -> Self {
+    pub(crate) fn with_replay(self, replay: Option<Arc<TraceReplay>>) -> Self {
         Self { replay, ..self }
     }
 
     /// Verifies that an event and its SSE labels are exactly what was sent.
-    pub(crate) fn read(&mut self, event: &[u8], labels: Option<&Labels<'_>>) -> Received {
+    pub(crate) fn verify_cached(&mut self, event: &[u8], labels: Option<&SseLabels<'_>>) -> VerificationResult {
         let place =
             if self.replay.is_some() { crc32fast::hash(event) as usize % CACHED_EVENTS } else { cache_slot(event) };
-        if let Some(mark) = self.cached.get(place).and_then(|cached| cached.read(event, labels)) {
-            return Received::Intact(mark);
+        if let Some(mark) = self.cached.get(place).and_then(|cached| cached.mark_if_equal(event, labels)) {
+            return VerificationResult::Intact(mark);
         }
         let received = self.verify(event, labels);
-        if let (Received::Intact(mark), Some(cached)) = (received, self.cached.get_mut(place))
+        if let (VerificationResult::Intact(mark), Some(cached)) = (received, self.cached.get_mut(place))
             && event.len() <= CACHED_BYTES_MAX
         {
             cached.set(event, labels, mark);
@@ -265,28 +269,30 @@ impl EventVerifier {
         received
     }
 
-    fn verify(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Received {
+    fn verify(&self, event: &[u8], labels: Option<&SseLabels<'_>>) -> VerificationResult {
         if let Some(replay) = &self.replay {
             return replay.verify(event, labels);
         }
-        let Some(mark) = self.mark(event).filter(|mark| mark.run == self.run) else {
+        let Some(mark) = self.parse_mark(event).filter(|mark| mark.run == self.run) else {
             let is_ours = self.name.find(event).is_some();
             return if is_ours {
-                Received::Damaged("a received event is corrupt: the test data that aep-load put in it has changed")
+                VerificationResult::Damaged(
+                    "a received event is corrupt: the test data that aep-load put in it has changed",
+                )
             } else {
-                Received::Foreign
+                VerificationResult::Foreign
             };
         };
-        if sum(event) != Some(u64::from(crc32fast::hash(summed(event)))) {
-            return Received::Damaged("the event's checksum is wrong");
+        if stored_checksum(event) != Some(u64::from(crc32fast::hash(checksummed_bytes(event)))) {
+            return VerificationResult::Damaged("the event's checksum is wrong");
         }
-        if labels.is_some_and(|labels| !self.is_labelled(event, mark, labels)) {
-            return Received::Damaged("the SSE id: or event: line does not match the event");
+        if labels.is_some_and(|labels| !self.has_matching_labels(event, mark, labels)) {
+            return VerificationResult::Damaged("the SSE id: or event: line does not match the event");
         }
-        Received::Intact(mark)
+        VerificationResult::Intact(mark)
     }
 
-    fn mark(&self, event: &[u8]) -> Option<Mark> {
+    fn parse_mark(&self, event: &[u8]) -> Option<EventMark> {
         let start = self.mark.find(event)? + MARK_KEY.len();
         let mut rest = event.get(start..start + MARK_BYTES)?;
         let mut fields = [0; WIDTHS.len()];
@@ -295,20 +301,20 @@ impl EventVerifier {
                 rest = rest.strip_prefix(b".")?;
             }
             let (text, behind) = rest.split_at_checked(width)?;
-            *field = hex(text)?;
+            *field = parse_hex(text)?;
             rest = behind;
         }
         let [run, session, seq, at] = fields;
-        Some(Mark { run: u32::try_from(run).ok()?, session: u32::try_from(session).ok()?, seq, at })
+        Some(EventMark { run: u32::try_from(run).ok()?, session: u32::try_from(session).ok()?, seq, at })
     }
 
     /// Returns whether the labels match the event's position and type.
-    fn is_labelled(&self, event: &[u8], mark: Mark, labels: &Labels<'_>) -> bool {
+    fn has_matching_labels(&self, event: &[u8], mark: EventMark, labels: &SseLabels<'_>) -> bool {
         let (mut session, mut seq) = ([0; 20], [0; 20]);
         let mut number = |id: &[u8]| {
             let id = id.strip_prefix(self.session.as_bytes())?;
-            let id = id.strip_prefix(decimal(&mut session, mark.session.into()))?;
-            Some(id.strip_prefix(b":0:")? == decimal(&mut seq, mark.seq))
+            let id = id.strip_prefix(format_decimal(&mut session, mark.session.into()))?;
+            Some(id.strip_prefix(b":0:")? == format_decimal(&mut seq, mark.seq))
         };
         number(labels.id) == Some(true) && is_of_type(event, labels.name) == Some(true)
     }
@@ -322,20 +328,20 @@ fn is_of_type(event: &[u8], name: &[u8]) -> Option<bool> {
 
 /// Returns the event's cache slot, derived from its checksum.
 fn cache_slot(event: &[u8]) -> usize {
-    let digits = event.get(summed(event).len()..).unwrap_or_default();
+    let digits = event.get(checksummed_bytes(event).len()..).unwrap_or_default();
     let digits = digits.first_chunk().map_or(0, |digits| u64::from_le_bytes(*digits));
     // The low four bits distinguish most hexadecimal digits. The multiplication mixes them into the high bits.
     ((digits & 0x0f0f_0f0f_0f0f_0f0f).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % CACHED_EVENTS
 }
 
 /// Returns the bytes that the checksum covers.
-fn summed(event: &[u8]) -> &[u8] {
+fn checksummed_bytes(event: &[u8]) -> &[u8] {
     event.get(..event.len().saturating_sub(SUM_BYTES + END.len())).unwrap_or_default()
 }
 
 /// Returns the checksum stored in the event.
-fn sum(event: &[u8]) -> Option<u64> {
-    hex(event.get(summed(event).len()..)?.strip_suffix(END)?)
+fn stored_checksum(event: &[u8]) -> Option<u64> {
+    parse_hex(event.get(checksummed_bytes(event).len()..)?.strip_suffix(END)?)
 }
 
 fn push_hex(out: &mut Vec<u8>, value: u64, width: usize) {
@@ -345,7 +351,7 @@ fn push_hex(out: &mut Vec<u8>, value: u64, width: usize) {
     }
 }
 
-fn hex(text: &[u8]) -> Option<u64> {
+fn parse_hex(text: &[u8]) -> Option<u64> {
     text.iter().try_fold(0, |value: u64, &byte| {
         let digit = match byte {
             b'0'..=b'9' => byte - b'0',
@@ -356,7 +362,7 @@ fn hex(text: &[u8]) -> Option<u64> {
     })
 }
 
-fn decimal(digits: &mut [u8; 20], mut value: u64) -> &[u8] {
+fn format_decimal(digits: &mut [u8; 20], mut value: u64) -> &[u8] {
     let mut start = digits.len();
     for place in digits.iter_mut().rev() {
         *place = b'0' + (value % 10) as u8;
@@ -375,7 +381,7 @@ mod tests {
 
     const PLAIN: Attributes<'_> = Attributes { kind: "tool.output", severity: None, session_prefix: "" };
 
-    fn event(size: usize, seq: u64) -> Vec<u8> {
+    fn generate_event(size: usize, seq: u64) -> Vec<u8> {
         let attributes = Attributes { severity: Some("notice"), ..PLAIN };
         let generator = EventGenerator::new(0xfeed, 3, size, attributes, "2026-01-01T00:00:00Z");
         let mut out = b"before".to_vec();
@@ -383,57 +389,64 @@ mod tests {
         out.split_off("before".len())
     }
 
-    fn read(event: &[u8]) -> Received {
-        EventVerifier::new(0xfeed).read(event, None)
+    fn verify_event(event: &[u8]) -> VerificationResult {
+        EventVerifier::new(0xfeed).verify_cached(event, None)
     }
 
     #[test]
     fn event_has_the_requested_size_and_mark() {
         for seq in [1, 9, 10, 123_456_789] {
-            let event = event(400, seq);
+            let event = generate_event(400, seq);
             assert_eq!(event.len(), 400);
-            assert_eq!(read(&event), Received::Intact(Mark { run: 0xfeed, session: 2, seq, at: 123_456_789 }));
+            assert_eq!(
+                verify_event(&event),
+                VerificationResult::Intact(EventMark { run: 0xfeed, session: 2, seq, at: 123_456_789 })
+            );
         }
     }
 
     #[test]
     fn flipped_bits_and_truncation_are_detected() {
-        let event = event(400, 42);
+        let event = generate_event(400, 42);
         for bit in 0..8 * event.len() {
             let mut flipped = event.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(read(&flipped), Received::Damaged(_)), "{}", String::from_utf8_lossy(&flipped));
+            assert!(
+                matches!(verify_event(&flipped), VerificationResult::Damaged(_)),
+                "{}",
+                String::from_utf8_lossy(&flipped)
+            );
         }
         for cut in 1..event.len() {
-            assert!(!matches!(read(&event[cut..]), Received::Intact(_)));
-            assert!(!matches!(read(&event[..event.len() - cut]), Received::Intact(_)));
+            assert!(!matches!(verify_event(&event[cut..]), VerificationResult::Intact(_)));
+            assert!(!matches!(verify_event(&event[..event.len() - cut]), VerificationResult::Intact(_)));
         }
     }
 
     #[test]
     fn cached_events_are_verified_as_strictly() {
         let mut reader = EventVerifier::new(0xfeed);
-        let event = event(400, 42);
-        let labels = Labels { id: b"load-0000feed-2:0:42", name: b"tool.output" };
+        let event = generate_event(400, 42);
+        let labels = SseLabels { id: b"load-0000feed-2:0:42", name: b"tool.output" };
         for _ in 0..2 {
-            assert!(matches!(reader.read(&event, None), Received::Intact(_)));
-            assert!(matches!(reader.read(&event, Some(&labels)), Received::Intact(_)));
+            assert!(matches!(reader.verify_cached(&event, None), VerificationResult::Intact(_)));
+            assert!(matches!(reader.verify_cached(&event, Some(&labels)), VerificationResult::Intact(_)));
             for bit in 0..8 * event.len() {
                 let mut flipped = event.clone();
                 flipped[bit / 8] ^= 1 << (bit % 8);
-                assert!(matches!(reader.read(&flipped, None), Received::Damaged(_)));
+                assert!(matches!(reader.verify_cached(&flipped, None), VerificationResult::Damaged(_)));
             }
-            let other = Labels { id: b"load-0000feed-2:0:43", ..labels };
-            assert!(matches!(reader.read(&event, Some(&other)), Received::Damaged(_)));
+            let other = SseLabels { id: b"load-0000feed-2:0:43", ..labels };
+            assert!(matches!(reader.verify_cached(&event, Some(&other)), VerificationResult::Damaged(_)));
         }
     }
 
     #[test]
-    fn mismatched_labels_are_damage() {
-        let event = event(400, 42);
+    fn an_event_with_mismatched_labels_counts_as_damaged() {
+        let event = generate_event(400, 42);
         let labelled = |id: &str, name: &str| {
-            let labels = Labels { id: id.as_bytes(), name: name.as_bytes() };
-            matches!(EventVerifier::new(0xfeed).read(&event, Some(&labels)), Received::Intact(_))
+            let labels = SseLabels { id: id.as_bytes(), name: name.as_bytes() };
+            matches!(EventVerifier::new(0xfeed).verify_cached(&event, Some(&labels)), VerificationResult::Intact(_))
         };
         assert!(labelled("load-0000feed-2:0:42", "tool.output"));
         for (id, name) in [
@@ -451,8 +464,8 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_json_with_what_the_protocol_requires() {
-        let value: serde_json::Value = serde_json::from_slice(&event(1000, 42)).unwrap();
+    fn a_generated_event_is_json_with_the_required_attributes() {
+        let value: serde_json::Value = serde_json::from_slice(&generate_event(1000, 42)).unwrap();
         for (name, expected) in [
             ("aep", "0.1"),
             ("id", "0000feed-2-42"),
@@ -467,9 +480,9 @@ mod tests {
 
     #[test]
     fn size_below_the_minimum_yields_an_unpadded_event() {
-        let event = event(1, 7);
+        let event = generate_event(1, 7);
         assert!(memchr::memmem::find(&event, b"\"pad\":\"\",").is_some());
-        assert!(matches!(read(&event), Received::Intact(_)));
+        assert!(matches!(verify_event(&event), VerificationResult::Intact(_)));
     }
 
     #[test]
@@ -485,8 +498,11 @@ mod tests {
 
     #[test]
     fn events_of_other_runs_are_foreign() {
-        assert_eq!(read(b"{\"aep\":\"0.1\"}"), Received::Foreign);
-        assert_eq!(read(b"{\"data\":{\"mark\":\"short\"}}"), Received::Foreign);
-        assert_eq!(EventVerifier::new(0xbeef).read(&event(400, 1), None), Received::Foreign);
+        assert_eq!(verify_event(b"{\"aep\":\"0.1\"}"), VerificationResult::Foreign);
+        assert_eq!(verify_event(b"{\"data\":{\"mark\":\"short\"}}"), VerificationResult::Foreign);
+        assert_eq!(
+            EventVerifier::new(0xbeef).verify_cached(&generate_event(400, 1), None),
+            VerificationResult::Foreign
+        );
     }
 }

@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::trace::{DISTINCTIVE_NAME_BYTES, Edit, Template, Trace};
-use super::{Mark, Received};
-use crate::load::decode::Labels;
+use super::{EventMark, VerificationResult};
+use crate::load::decode::SseLabels;
 
 /// Send times kept for all sessions together. An older event's latency is measured from the oldest time kept.
 const SEND_TIMES_MAX: usize = 4 << 20;
@@ -27,7 +27,7 @@ const CLASSES: [(u8, u8); 6] = [(b'0', b'9'), (b'a', b'f'), (b'g', b'z'), (b'A',
 
 /// One run's replay of a trace.
 #[derive(Debug)]
-pub(crate) struct Replay {
+pub(crate) struct TraceReplay {
     trace: Arc<Trace>,
     run: u32,
     names: Vec<String>,
@@ -51,7 +51,7 @@ struct EventPosition {
     seq: serde_json::Value,
 }
 
-impl Replay {
+impl TraceReplay {
     /// Prepares `sessions` sessions, with names that start with `prefix` and differ in every `run`.
     pub(crate) fn new(trace: Arc<Trace>, run: u32, prefix: &str, sessions: u32) -> Self {
         let mut taken = HashSet::new();
@@ -67,7 +67,7 @@ impl Replay {
     }
 
     /// Returns the name under which a session is published.
-    pub(crate) fn name(&self, session: u32) -> &str {
+    pub(crate) fn session_name(&self, session: u32) -> &str {
         &self.names[session as usize]
     }
 
@@ -88,7 +88,7 @@ impl Replay {
     }
 
     /// Returns the recorded time from the event `seq` to the session's next event.
-    pub(crate) fn gap_after(&self, session: u32, seq: u64) -> Duration {
+    pub(crate) fn pause_after(&self, session: u32, seq: u64) -> Duration {
         let ((event, lap), (next, next_lap)) = (self.template(session, seq), self.template(session, seq + 1));
         match (event.time, next.time) {
             (Some(time), Some(next)) if lap == next_lap => next.saturating_sub(time),
@@ -102,29 +102,29 @@ impl Replay {
     }
 
     /// Compares a received event, and its SSE labels if any, with the event that was sent.
-    pub(super) fn verify(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Received {
+    pub(super) fn verify(&self, event: &[u8], labels: Option<&SseLabels<'_>>) -> VerificationResult {
         let Ok(position) = serde_json::from_slice::<EventPosition>(event) else {
-            return Received::Damaged("a received event is not valid JSON");
+            return VerificationResult::Damaged("a received event is not valid JSON");
         };
         let Some(&session) = position.session.as_str().and_then(|name| self.numbers.get(name)) else {
-            return Received::Foreign;
+            return VerificationResult::Foreign;
         };
         let Some((seq, at)) = position.seq.as_u64().and_then(|seq| Some((seq, self.send_time(session, seq)?))) else {
-            return Received::Damaged("a received event has a seq that was not published");
+            return VerificationResult::Damaged("a received event has a seq that was not published");
         };
         let mut expected = Vec::with_capacity(event.len());
         self.generate(&mut expected, session, seq);
         if expected != event {
-            return Received::Damaged("a received event differs from the published one");
+            return VerificationResult::Damaged("a received event differs from the published one");
         }
-        let is_labelled = |labels: &Labels<'_>| {
-            labels.id == format!("{}:0:{seq}", self.name(session)).as_bytes()
+        let is_labelled = |labels: &SseLabels<'_>| {
+            labels.id == format!("{}:0:{seq}", self.session_name(session)).as_bytes()
                 && labels.name == self.template(session, seq).0.event_type.as_bytes()
         };
         if !labels.is_none_or(is_labelled) {
-            return Received::Damaged("the SSE id: or event: line does not match the event");
+            return VerificationResult::Damaged("the SSE id: or event: line does not match the event");
         }
-        Received::Intact(Mark { run: self.run, session, seq, at })
+        VerificationResult::Intact(EventMark { run: self.run, session, seq, at })
     }
 
     fn send_time(&self, session: u32, seq: u64) -> Option<u64> {
@@ -155,7 +155,7 @@ impl Replay {
             let recorded = &text[range.clone()];
             // Writing to a vector cannot fail.
             match (edit, &variation) {
-                (Edit::Session, _) => out.extend_from_slice(self.name(session).as_bytes()),
+                (Edit::Session, _) => out.extend_from_slice(self.session_name(session).as_bytes()),
                 (Edit::Seq, _) => drop(write!(out, "{seq}")),
                 (Edit::Epoch, _) => out.push(b'0'),
                 (Edit::DateTime(time), Some(variation)) => {
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     /// Two sessions of three events, 2 s apart, each with its own ids and text.
-    fn recorded() -> Vec<Value> {
+    fn recorded_events() -> Vec<Value> {
         let mut random = SplitMix(1);
         let mut id = || format!("{:016x}{:016x}", random.next(), random.next());
         let mut events = Vec::new();
@@ -265,12 +265,12 @@ mod tests {
         events
     }
 
-    fn replay(events: &[Value], sessions: u32) -> Replay {
+    fn build_replay(events: &[Value], sessions: u32) -> TraceReplay {
         let text: String = events.iter().map(|event| format!("{event}\n")).collect();
-        Replay::new(Arc::new(Trace::parse(text.as_bytes()).unwrap()), 7, "", sessions)
+        TraceReplay::new(Arc::new(Trace::parse(text.as_bytes()).unwrap()), 7, "", sessions)
     }
 
-    fn written(replay: &Replay, session: u32, seq: u64) -> Vec<u8> {
+    fn replayed_event(replay: &TraceReplay, session: u32, seq: u64) -> Vec<u8> {
         let mut event = Vec::new();
         replay.write(&mut event, session, seq, seq * 100);
         event
@@ -278,21 +278,21 @@ mod tests {
 
     #[test]
     fn the_first_pass_changes_only_the_session_and_the_position() {
-        let (mut expected, replay) = (recorded().remove(1), replay(&recorded(), 2));
-        let name = replay.name(0);
+        let (mut expected, replay) = (recorded_events().remove(1), build_replay(&recorded_events(), 2));
+        let name = replay.session_name(0);
         assert!(name.len() == 32 && expected["session"] != name, "{name}");
         (expected["session"], expected["source"]) = (name.into(), format!("aep://host/{name}").into());
         (expected["seq"], expected["epoch"]) = (2.into(), 0.into());
-        assert_eq!(String::from_utf8(written(&replay, 0, 2)).unwrap(), expected.to_string());
+        assert_eq!(String::from_utf8(replayed_event(&replay, 0, 2)).unwrap(), expected.to_string());
     }
 
     #[test]
     fn repetitions_are_valid_events_with_new_ids_and_the_same_vocabulary() {
-        let (replay, mut ids) = (replay(&recorded(), 9), HashSet::new());
+        let (replay, mut ids) = (build_replay(&recorded_events(), 9), HashSet::new());
         for (session, seq) in (0..9).flat_map(|session| (1..=12).map(move |seq| (session, seq))) {
-            let event: Value = serde_json::from_slice(&written(&replay, session, seq)).unwrap();
+            let event: Value = serde_json::from_slice(&replayed_event(&replay, session, seq)).unwrap();
             assert!(ids.insert(event["id"].to_string()), "{event}");
-            assert_eq!((&event["session"], &event["seq"]), (&replay.name(session).into(), &seq.into()));
+            assert_eq!((&event["session"], &event["seq"]), (&replay.session_name(session).into(), &seq.into()));
             assert_eq!(event["data"]["status"], "success");
             let time = event["time"].as_str().unwrap().replace("+02:00", "Z");
             assert!(humantime::parse_rfc3339(&time).is_ok(), "{event}");
@@ -301,34 +301,34 @@ mod tests {
 
     #[test]
     fn any_changed_bit_or_label_is_detected() {
-        let replay = replay(&recorded(), 2);
-        let event = (1..=5).map(|seq| written(&replay, 0, seq)).nth(4).unwrap();
-        let id = format!("{}:0:5", replay.name(0));
-        let labels = Labels { id: id.as_bytes(), name: b"tool.completed" };
+        let replay = build_replay(&recorded_events(), 2);
+        let event = (1..=5).map(|seq| replayed_event(&replay, 0, seq)).nth(4).unwrap();
+        let id = format!("{}:0:5", replay.session_name(0));
+        let labels = SseLabels { id: id.as_bytes(), name: b"tool.completed" };
         assert_eq!(
             replay.verify(&event, Some(&labels)),
-            Received::Intact(Mark { run: 7, session: 0, seq: 5, at: 500 })
+            VerificationResult::Intact(EventMark { run: 7, session: 0, seq: 5, at: 500 })
         );
-        for wrong in [Labels { id: b"other:0:5", ..labels }, Labels { name: b"tool.failed", ..labels }] {
-            assert!(matches!(replay.verify(&event, Some(&wrong)), Received::Damaged(_)));
+        for wrong in [SseLabels { id: b"other:0:5", ..labels }, SseLabels { name: b"tool.failed", ..labels }] {
+            assert!(matches!(replay.verify(&event, Some(&wrong)), VerificationResult::Damaged(_)));
         }
         for bit in 0..8 * event.len() {
             let mut flipped = event.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(!matches!(replay.verify(&flipped, None), Received::Intact(_)), "bit {bit}");
+            assert!(!matches!(replay.verify(&flipped, None), VerificationResult::Intact(_)), "bit {bit}");
         }
     }
 
     #[test]
-    fn gaps_are_the_recorded_ones_and_typical_between_laps() {
-        let mut events = recorded();
+    fn pauses_follow_the_recording_and_are_typical_between_repetitions() {
+        let mut events = recorded_events();
         events[2]["time"] = "2026-01-01T08:01:02.125Z".into();
-        let replay = replay(&events, 2);
-        assert_eq!([1, 2, 3, 4].map(|seq| replay.gap_after(0, seq).as_secs()), [2, 60, 2, 2]);
+        let replay = build_replay(&events, 2);
+        assert_eq!([1, 2, 3, 4].map(|seq| replay.pause_after(0, seq).as_secs()), [2, 60, 2, 2]);
     }
 
     /// Returns the compressed size of a stream with one flush per event, relative to its plain size.
-    fn ratio(events: impl Iterator<Item = Vec<u8>>) -> f64 {
+    fn compression_ratio(events: impl Iterator<Item = Vec<u8>>) -> f64 {
         let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
         for event in events {
             encoder.write_all(&event).and_then(|()| encoder.flush()).unwrap();
@@ -337,14 +337,16 @@ mod tests {
     }
 
     /// Returns the ratio for `rounds` events of each session, interleaved.
-    fn replayed_ratio(trace: &Arc<Trace>, sessions: u32, rounds: u64) -> f64 {
-        let replay = &Replay::new(Arc::clone(trace), 7, "", sessions);
-        ratio((1..=rounds).flat_map(|seq| (0..sessions).map(move |session| written(replay, session, seq))))
+    fn replay_compression_ratio(trace: &Arc<Trace>, sessions: u32, rounds: u64) -> f64 {
+        let replay = &TraceReplay::new(Arc::clone(trace), 7, "", sessions);
+        compression_ratio(
+            (1..=rounds).flat_map(|seq| (0..sessions).map(move |session| replayed_event(replay, session, seq))),
+        )
     }
 
     #[test]
     #[ignore = "needs unpublished test data"]
-    fn more_sessions_and_laps_do_not_make_a_real_trace_more_compressible() {
+    fn more_sessions_and_repetitions_do_not_make_a_real_trace_more_compressible() {
         let text = crate::require::data("traces/metadata.jsonl");
         // The file lists 20 sessions of 200 events, one after another.
         let lines: Vec<&str> = text.lines().collect();
@@ -352,11 +354,11 @@ mod tests {
             let lines = &lines;
             (0..rounds).flat_map(|round| (0..sessions).map(move |session| lines[200 * session + round])).collect()
         };
-        let real = ratio(sample(20, 50).into_iter().map(|line| line.as_bytes().to_vec()));
+        let real = compression_ratio(sample(20, 50).into_iter().map(|line| line.as_bytes().to_vec()));
         // The smaller samples fit in the compressor's window many times over.
         for (sessions, rounds, most) in [(20, 50, 1.02), (20, 10, 1.5), (4, 10, 1.5), (1, 20, 1.5)] {
             let trace = Arc::new(Trace::parse(sample(sessions, rounds).join("\n").as_bytes()).unwrap());
-            let replayed = replayed_ratio(&trace, 20, 50);
+            let replayed = replay_compression_ratio(&trace, 20, 50);
             assert!((0.98..most).contains(&(replayed / real)), "{sessions} x {rounds}: {replayed} against {real}");
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use memchr::{memchr, memmem};
 
 use super::{FixedText, SOME_TIME, unpadded_bytes};
-use crate::load::decode::Labels;
+use crate::load::decode::SseLabels;
 
 /// Strands per publisher.
 pub(crate) const STRANDS: u32 = 10;
@@ -32,7 +32,7 @@ pub(crate) struct EventKey {
 
 /// How many events are tracked, and how subscribers acknowledge them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Tracking {
+pub(crate) struct TrackingOptions {
     /// Fraction of events that are tracked.
     pub(crate) tracked: f64,
     /// Time from receiving an event to acknowledging it.
@@ -56,8 +56,8 @@ pub(crate) struct SessionWorkload {
 }
 
 impl SessionWorkload {
-    pub(crate) fn new(run: u32, publishers: u32, tracking: Tracking) -> Self {
-        let Tracking { tracked, ack_delay, ack_loss } = tracking;
+    pub(crate) fn new(run: u32, publishers: u32, tracking: TrackingOptions) -> Self {
+        let TrackingOptions { tracked, ack_delay, ack_loss } = tracking;
         let timeout = (ACK_TIMEOUT + ack_delay).as_millis();
         let retry = format!(
             ",\"retry\":{{\"max_attempts\":{ATTEMPTS},\"backoff_ms\":{BACKOFF_MS},\"ack_timeout_ms\":{timeout}}}"
@@ -72,16 +72,16 @@ impl SessionWorkload {
         }
     }
 
-    pub(crate) fn strands(&self) -> u32 {
+    pub(crate) fn strand_count(&self) -> u32 {
         self.publishers * STRANDS
     }
 
     /// Returns the fixed text of each strand's events.
-    pub(crate) fn frames(&self, time: &str) -> Vec<FixedText> {
-        (0..self.strands()).map(|strand| self.frame(strand, time)).collect()
+    pub(crate) fn fixed_texts(&self, time: &str) -> Vec<FixedText> {
+        (0..self.strand_count()).map(|strand| self.fixed_text(strand, time)).collect()
     }
 
-    fn frame(&self, strand: u32, time: &str) -> FixedText {
+    fn fixed_text(&self, strand: u32, time: &str) -> FixedText {
         let (run, is_tracked) = (self.run, self.is_tracked(strand));
         let delivery = if is_tracked && !self.retry.is_empty() {
             format!(",\"delivery\":{{{}}}}}", self.retry.trim_start_matches(','))
@@ -90,7 +90,7 @@ impl SessionWorkload {
         };
         let after_id = format!(
             "\",\"type\":\"{}\",\"source\":\"{}\",\"created_at\":\"{time}\",\"payload\":{{\"load\":{{\"seq\":",
-            kind(is_tracked),
+            event_type(is_tracked),
             publishing_session(run)
         );
         [
@@ -102,7 +102,7 @@ impl SessionWorkload {
     }
 
     /// Returns whether any events are tracked.
-    pub(crate) fn tracks(&self) -> bool {
+    pub(crate) fn has_tracked_events(&self) -> bool {
         self.tracked > 0
     }
 
@@ -114,15 +114,18 @@ impl SessionWorkload {
     pub(crate) fn filters(&self) -> Vec<String> {
         let source = publishing_session(self.run);
         let filter = |is_tracked: bool, mode: &str| {
-            format!("{{\"types\":[\"{}\"],\"source\":\"{source}\",\"delivery_mode\":\"{mode}\"}}", kind(is_tracked))
+            format!(
+                "{{\"types\":[\"{}\"],\"source\":\"{source}\",\"delivery_mode\":\"{mode}\"}}",
+                event_type(is_tracked)
+            )
         };
-        let tracked = self.tracks().then(|| filter(true, mode(true)));
-        let others = (self.tracked < STRANDS).then(|| filter(false, mode(false)));
+        let tracked = self.has_tracked_events().then(|| filter(true, delivery_mode(true)));
+        let others = (self.tracked < STRANDS).then(|| filter(false, delivery_mode(false)));
         tracked.into_iter().chain(others).collect()
     }
 
     /// Decides deterministically whether to skip the acknowledgement of an attempt.
-    pub(crate) fn is_lost(&self, name: EventKey, attempt: u32) -> bool {
+    pub(crate) fn should_skip_ack(&self, name: EventKey, attempt: u32) -> bool {
         let number = (name.seq << 20 | u64::from(name.strand)).wrapping_add(u64::from(attempt) << 60);
         // The SplitMix64 mixer makes neighbouring inputs independent.
         let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -131,13 +134,13 @@ impl SessionWorkload {
     }
 
     /// Builds the acknowledgement of an event.
-    pub(crate) fn ack(&self, name: EventKey) -> Vec<u8> {
+    pub(crate) fn build_ack(&self, name: EventKey) -> Vec<u8> {
         let id = format!("{:08x}-{}-{}", self.run, name.strand, name.seq);
-        posted("event.acknowledged", &format!("{{\"acknowledged_event_id\":\"{id}\"}}"))
+        control_event("event.acknowledged", &format!("{{\"acknowledged_event_id\":\"{id}\"}}"))
     }
 
     /// Parses an event id, if it belongs to this run.
-    pub(crate) fn name(&self, id: &[u8]) -> Option<EventKey> {
+    pub(crate) fn parse_event_id(&self, id: &[u8]) -> Option<EventKey> {
         let mut parts = std::str::from_utf8(id).ok()?.split('-');
         let run = u32::from_str_radix(parts.next()?, 16).ok()?;
         let name = EventKey { strand: parts.next()?.parse().ok()?, seq: parts.next()?.parse().ok()? };
@@ -145,15 +148,16 @@ impl SessionWorkload {
     }
 
     /// Returns whether an event's `delivery` member is correct for its strand.
-    pub(crate) fn is_delivered(&self, strand: u32, delivered: &Delivered<'_>) -> bool {
+    pub(crate) fn has_valid_delivery_member(&self, strand: u32, delivered: &DeliveredEvent<'_>) -> bool {
         let is_tracked = self.is_tracked(strand);
         let kept = if is_tracked { self.retry.as_bytes() } else { b"" };
-        delivered.mode == mode(is_tracked).as_bytes() && after_attempt(delivered.rest).strip_suffix(b"}}") == Some(kept)
+        delivered.mode == delivery_mode(is_tracked).as_bytes()
+            && skip_attempt_members(delivered.rest).strip_suffix(b"}}") == Some(kept)
     }
 }
 
 /// Skips the members that the relay adds to an attempt of a tracked delivery. Older relays do not send them.
-fn after_attempt(mut members: &[u8]) -> &[u8] {
+fn skip_attempt_members(mut members: &[u8]) -> &[u8] {
     for name in [&b",\"attempt\":"[..], b",\"ack_timeout_ms\":"] {
         if let Some(value) = members.strip_prefix(name) {
             members = &value[value.iter().take_while(|byte| byte.is_ascii_digit()).count()..];
@@ -163,11 +167,11 @@ fn after_attempt(mut members: &[u8]) -> &[u8] {
 }
 
 /// Returns the event type of tracked or untracked events.
-fn kind(is_tracked: bool) -> &'static str {
+fn event_type(is_tracked: bool) -> &'static str {
     if is_tracked { "task.submitted" } else { "task.progress" }
 }
 
-fn mode(is_tracked: bool) -> &'static str {
+fn delivery_mode(is_tracked: bool) -> &'static str {
     if is_tracked { "at_least_once" } else { "best_effort" }
 }
 
@@ -177,25 +181,25 @@ pub(crate) fn publishing_session(run: u32) -> String {
 }
 
 /// Builds a control event, which has no mark.
-pub(crate) fn posted(kind: &str, payload: &str) -> Vec<u8> {
+pub(crate) fn control_event(kind: &str, payload: &str) -> Vec<u8> {
     let beginning = String::from_utf8_lossy(BEGINNING);
     format!("{beginning}load\",\"type\":\"{kind}\",\"source\":\"load\",\"created_at\":\"{SOME_TIME}\",\"payload\":{payload}}}")
         .into_bytes()
 }
 
 /// Returns the smallest `--size` that all events of such a run fit in.
-pub(crate) fn event_bytes_min(tracking: Tracking, publishers: u32) -> usize {
+pub(crate) fn event_bytes_min(tracking: TrackingOptions, publishers: u32) -> usize {
     let workload = SessionWorkload::new(0, publishers, tracking);
-    [0, workload.strands() - 1]
+    [0, workload.strand_count() - 1]
         .into_iter()
-        .map(|strand| unpadded_bytes(workload.frame(strand, SOME_TIME)))
+        .map(|strand| unpadded_bytes(workload.fixed_text(strand, SOME_TIME)))
         .max()
         .unwrap_or(0)
 }
 
 /// The parts of an event received from a session stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Delivered<'a> {
+pub(crate) struct DeliveredEvent<'a> {
     /// The bytes before `delivery`.
     pub(crate) posted: &'a [u8],
     pub(crate) id: &'a [u8],
@@ -206,19 +210,19 @@ pub(crate) struct Delivered<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Delivered<'a> {
+impl<'a> DeliveredEvent<'a> {
     /// Splits an event. Returns `None` unless it has the relay's exact format and matches `labels`.
-    pub(crate) fn read(event: &'a [u8], labels: &Labels<'_>) -> Option<Self> {
+    pub(crate) fn parse(event: &'a [u8], labels: &SseLabels<'_>) -> Option<Self> {
         let (posted, delivery) = event.split_at(memmem::rfind(event, b",\"delivery\":{\"mode\":\"")?);
-        let (id, behind) = until_quote(posted.strip_prefix(BEGINNING)?)?;
+        let (id, behind) = split_at_quote(posted.strip_prefix(BEGINNING)?)?;
         let is_labelled = behind.strip_prefix(b",\"type\":\"")?.strip_prefix(labels.name)?.starts_with(b"\"")
             && (labels.id.is_empty() || labels.id == id);
-        let (mode, mut rest) = until_quote(delivery.strip_prefix(b",\"delivery\":{\"mode\":\"")?)?;
+        let (mode, mut rest) = split_at_quote(delivery.strip_prefix(b",\"delivery\":{\"mode\":\"")?)?;
         let mut sequence = None;
         if let Some(behind) = rest.strip_prefix(b",\"sequence\":") {
             let (digits, behind) = behind.split_at(memchr(b',', behind)?);
             sequence = Some(std::str::from_utf8(digits).ok()?.parse().ok()?);
-            let (cursor, behind) = until_quote(behind.strip_prefix(b",\"cursor\":\"")?)?;
+            let (cursor, behind) = split_at_quote(behind.strip_prefix(b",\"cursor\":\"")?)?;
             rest = behind;
             if cursor.is_empty() {
                 return None;
@@ -228,24 +232,24 @@ impl<'a> Delivered<'a> {
     }
 
     /// Returns a string member of an event that the relay generated.
-    pub(crate) fn text(&self, name: &str) -> Option<&'a [u8]> {
-        Some(until_quote(self.behind(&format!("\"{name}\":\""))?)?.0)
+    pub(crate) fn string_member(&self, name: &str) -> Option<&'a [u8]> {
+        Some(split_at_quote(self.bytes_after(&format!("\"{name}\":\""))?)?.0)
     }
 
     /// Returns a numeric member of an event that the relay generated.
-    pub(crate) fn number(&self, name: &str) -> Option<u32> {
-        let value = self.behind(&format!("\"{name}\":"))?;
+    pub(crate) fn number_member(&self, name: &str) -> Option<u32> {
+        let value = self.bytes_after(&format!("\"{name}\":"))?;
         let digits = value.iter().take_while(|byte| byte.is_ascii_digit()).count();
         std::str::from_utf8(value.get(..digits)?).ok()?.parse().ok()
     }
 
-    fn behind(&self, text: &str) -> Option<&'a [u8]> {
+    fn bytes_after(&self, text: &str) -> Option<&'a [u8]> {
         self.posted.get(memmem::find(self.posted, text.as_bytes())? + text.len()..)
     }
 }
 
 /// Splits `text` at the first quotation mark.
-fn until_quote(text: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_at_quote(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = memchr(b'"', text)?;
     Some((text.get(..end)?, text.get(end + 1..)?))
 }
@@ -257,7 +261,7 @@ pub(crate) mod testing {
     use super::*;
 
     /// Adds the relay's `delivery` members to a posted event.
-    pub(crate) fn delivered(posted: &[u8], mode: &str, sequence: Option<u64>) -> Vec<u8> {
+    pub(crate) fn add_delivery_members(posted: &[u8], mode: &str, sequence: Option<u64>) -> Vec<u8> {
         let text = std::str::from_utf8(posted).unwrap();
         let place =
             sequence.map_or(String::new(), |number| format!(",\"sequence\":{number},\"cursor\":\"x.{number}\""));
@@ -271,14 +275,14 @@ pub(crate) mod testing {
 
     /// Returns a run with one publisher and half of its strands tracked.
     pub(crate) fn workload(ack_loss: f64) -> SessionWorkload {
-        SessionWorkload::new(0xfeed, 1, Tracking { tracked: 0.5, ack_delay: Duration::ZERO, ack_loss })
+        SessionWorkload::new(0xfeed, 1, TrackingOptions { tracked: 0.5, ack_delay: Duration::ZERO, ack_loss })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{EventGenerator, EventVerifier, Mark, Received};
-    use super::testing::{delivered, workload};
+    use super::super::{EventGenerator, EventMark, EventVerifier, VerificationResult};
+    use super::testing::{add_delivery_members, workload};
     use super::*;
 
     #[test]
@@ -289,7 +293,7 @@ mod tests {
             (0.5, 0, "at_least_once", "task.submitted"),
         ] {
             let workload = workload(ack_loss);
-            let generator = EventGenerator::of(0xfeed, 400, workload.frames(SOME_TIME));
+            let generator = EventGenerator::from_fixed_text(0xfeed, 400, workload.fixed_texts(SOME_TIME));
             let mut event = Vec::new();
             generator.write(&mut event, strand, 42, 7);
             assert_eq!(event.len(), 400);
@@ -300,26 +304,33 @@ mod tests {
             );
             assert_eq!(value["delivery"]["retry"]["max_attempts"].as_u64().is_some(), ack_loss > 0.0);
 
-            let event = delivered(&event, mode, Some(9));
+            let event = add_delivery_members(&event, mode, Some(9));
             let id = format!("0000feed-{strand}-42");
-            let read = Delivered::read(&event, &Labels { id: id.as_bytes(), name: kind.as_bytes() }).unwrap();
+            let read = DeliveredEvent::parse(&event, &SseLabels { id: id.as_bytes(), name: kind.as_bytes() }).unwrap();
             assert_eq!((read.id, read.sequence), (id.as_bytes(), Some(9)));
-            assert!(workload.is_delivered(strand, &read) && !workload.is_delivered(9 - strand, &read));
-            assert_eq!(workload.name(read.id), Some(EventKey { strand, seq: 42 }));
-            let mark = Mark { run: 0xfeed, session: strand, seq: 42, at: 7 };
-            assert_eq!(EventVerifier::new(0xfeed).read(read.posted, None), Received::Intact(mark));
+            assert!(
+                workload.has_valid_delivery_member(strand, &read)
+                    && !workload.has_valid_delivery_member(9 - strand, &read)
+            );
+            assert_eq!(workload.parse_event_id(read.id), Some(EventKey { strand, seq: 42 }));
+            let mark = EventMark { run: 0xfeed, session: strand, seq: 42, at: 7 };
+            assert_eq!(EventVerifier::new(0xfeed).verify_cached(read.posted, None), VerificationResult::Intact(mark));
             for (id, name) in [("0000feed-1-43", kind), (&id, "task.other"), (&id, "")] {
-                assert_eq!(Delivered::read(&event, &Labels { id: id.as_bytes(), name: name.as_bytes() }), None);
+                assert_eq!(
+                    DeliveredEvent::parse(&event, &SseLabels { id: id.as_bytes(), name: name.as_bytes() }),
+                    None
+                );
             }
         }
     }
 
     #[test]
-    fn acknowledgements_are_lost_as_often_as_asked() {
+    fn acknowledgements_are_skipped_at_the_configured_rate() {
         for (loss, expected) in [(0.0, 0..1), (0.25, 2400..2600), (1.0, 10_000..10_001)] {
             let workload = workload(loss);
-            let lost =
-                (0..10_000).filter(|&seq| workload.is_lost(EventKey { strand: 3, seq }, 1 + seq as u32 % 3)).count();
+            let lost = (0..10_000)
+                .filter(|&seq| workload.should_skip_ack(EventKey { strand: 3, seq }, 1 + seq as u32 % 3))
+                .count();
             assert!(expected.contains(&lost), "{lost} at {loss}");
         }
     }

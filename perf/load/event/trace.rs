@@ -102,7 +102,7 @@ impl Trace {
         }
         plan_edits(&mut sessions);
         let untimed = sessions.iter().flat_map(|session| &session.events).filter(|event| event.time.is_none()).count();
-        Ok(Self { typical_gap: typical_gap(&sessions), sessions, skipped, untimed })
+        Ok(Self { typical_gap: typical_pause(&sessions), sessions, skipped, untimed })
     }
 
     /// Returns the number of recorded sessions.
@@ -150,7 +150,7 @@ fn parse_local_time(text: &str) -> Option<Duration> {
     humantime::parse_rfc3339_weak(text).ok()?.duration_since(UNIX_EPOCH).ok()
 }
 
-fn typical_gap(sessions: &[RecordedSession]) -> Duration {
+fn typical_pause(sessions: &[RecordedSession]) -> Duration {
     let pairs = sessions.iter().flat_map(|session| session.events.windows(2));
     let mut gaps: Vec<_> = pairs.filter_map(|pair| pair[1].time?.checked_sub(pair[0].time?)).collect();
     gaps.retain(|gap| !gap.is_zero());
@@ -168,7 +168,7 @@ struct Scalar<'a> {
 }
 
 /// Lists the string and number values of a valid JSON object.
-fn scalars(text: &[u8]) -> Vec<Scalar<'_>> {
+fn find_scalars(text: &[u8]) -> Vec<Scalar<'_>> {
     let (mut found, mut attribute, mut depth, mut at) = (Vec::new(), &text[..0], 0_usize, 0);
     while let Some(&byte) = text.get(at) {
         let start = at;
@@ -199,7 +199,7 @@ fn scalars(text: &[u8]) -> Vec<Scalar<'_>> {
 }
 
 /// Lists the runs of letters and digits in the part `within` of a JSON string. Escape sequences separate words.
-fn words(text: &[u8], within: Range<usize>) -> Vec<Range<usize>> {
+fn find_words(text: &[u8], within: Range<usize>) -> Vec<Range<usize>> {
     let is_word = |byte: &&u8| byte.is_ascii_alphanumeric() || !byte.is_ascii();
     let (mut found, mut at) = (Vec::new(), within.start);
     while at < within.end {
@@ -221,13 +221,14 @@ fn words(text: &[u8], within: Range<usize>) -> Vec<Range<usize>> {
 struct Vocabulary<'a>(HashMap<&'a [u8], Option<usize>>);
 
 impl<'a> Vocabulary<'a> {
-    fn of(sessions: &'a [RecordedSession]) -> Self {
+    fn from_sessions(sessions: &'a [RecordedSession]) -> Self {
         // Maps each text to the only session that contains it, or to `None`.
         let mut owners: HashMap<&[u8], Option<usize>> = HashMap::new();
         for (index, session) in sessions.iter().enumerate() {
             for Template { text, .. } in &session.events {
-                for Scalar { range, .. } in scalars(text) {
-                    let parts = if range.len() > IDENTIFIER_BYTES_MAX { vec![] } else { words(text, range.clone()) };
+                for Scalar { range, .. } in find_scalars(text) {
+                    let parts =
+                        if range.len() > IDENTIFIER_BYTES_MAX { vec![] } else { find_words(text, range.clone()) };
                     for part in parts.into_iter().chain([range]) {
                         let owner = owners.entry(&text[part]).or_insert(Some(index));
                         owner.take_if(|owner| *owner != index);
@@ -245,10 +246,12 @@ impl<'a> Vocabulary<'a> {
 
 /// Fills in the edits of every template.
 fn plan_edits(sessions: &mut [RecordedSession]) {
-    let vocabulary = Vocabulary::of(sessions);
+    let vocabulary = Vocabulary::from_sessions(sessions);
     let planned: Vec<_> = sessions
         .iter()
-        .flat_map(|session| session.events.iter().map(|event| edits(&event.text, &session.name, &vocabulary)))
+        .flat_map(|session| {
+            session.events.iter().map(|event| plan_event_edits(&event.text, &session.name, &vocabulary))
+        })
         .collect();
     for (event, edits) in sessions.iter_mut().flat_map(|session| &mut session.events).zip(planned) {
         event.edits = edits;
@@ -256,9 +259,9 @@ fn plan_edits(sessions: &mut [RecordedSession]) {
 }
 
 /// Decides which ranges of an event of `session` a replay rewrites.
-fn edits(text: &[u8], session: &str, vocabulary: &Vocabulary<'_>) -> Vec<(Range<usize>, Edit)> {
+fn plan_event_edits(text: &[u8], session: &str, vocabulary: &Vocabulary<'_>) -> Vec<(Range<usize>, Edit)> {
     let mut edits = Vec::new();
-    for Scalar { attribute, range, is_string, is_nested } in scalars(text) {
+    for Scalar { attribute, range, is_string, is_nested } in find_scalars(text) {
         let value = &text[range.clone()];
         match attribute {
             b"session" => edits.push((range, Edit::Session)),
@@ -267,7 +270,7 @@ fn edits(text: &[u8], session: &str, vocabulary: &Vocabulary<'_>) -> Vec<(Range<
             b"time" => edits.extend(time_edits(text, range).into_iter().flatten()),
             b"id" if is_string => {
                 let mut scrambled = Vec::new();
-                string_edits(text, range.clone(), session, vocabulary, &mut scrambled);
+                push_string_edits(text, range.clone(), session, vocabulary, &mut scrambled);
                 let random = scrambled.iter().filter(|(_, edit)| matches!(edit, Edit::Scramble));
                 if random.map(|(range, _)| range.len()).sum::<usize>() < RANDOM_ID_BYTES {
                     scrambled.retain(|(_, edit)| matches!(edit, Edit::Session));
@@ -276,7 +279,7 @@ fn edits(text: &[u8], session: &str, vocabulary: &Vocabulary<'_>) -> Vec<(Range<
                 edits.append(&mut scrambled);
             }
             _ if FIXED_ATTRIBUTES.contains(&attribute) || vocabulary.contains(value) => {}
-            _ if is_string => string_edits(text, range, session, vocabulary, &mut edits),
+            _ if is_string => push_string_edits(text, range, session, vocabulary, &mut edits),
             // The first digit stays, because JSON forbids a leading zero. Changing an exponent could overflow.
             _ if is_nested && !value.iter().any(u8::is_ascii_alphabetic) => {
                 edits.push((range.start + 1 + usize::from(value[0] == b'-')..range.end, Edit::Scramble));
@@ -297,7 +300,7 @@ fn time_edits(text: &[u8], range: Range<usize>) -> Option<[(Range<usize>, Edit);
 }
 
 /// Appends the edits for a string that only one session contains.
-fn string_edits(
+fn push_string_edits(
     text: &[u8],
     range: Range<usize>,
     session: &str,
@@ -306,7 +309,7 @@ fn string_edits(
 ) {
     let is_content = range.len() > IDENTIFIER_BYTES_MAX;
     let mut done = range.start;
-    for word in words(text, range.clone()) {
+    for word in find_words(text, range.clone()) {
         if word.start < done {
             continue;
         }

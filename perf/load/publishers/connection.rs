@@ -10,8 +10,8 @@ use std::sync::Arc;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
-use super::responses::{Answers, HttpResponses};
-use crate::load::arguments::Publishing;
+use super::responses::{HttpResponseDecoder, ResponseSummary};
+use crate::load::arguments::PublishTransport;
 use crate::load::decode::{Decoder, ProtocolError, ServerMessage};
 use crate::load::failure::Failure;
 use crate::load::target::Target;
@@ -31,7 +31,7 @@ pub(crate) struct Connection {
     out: Vec<u8>,
     written: usize,
     write_error: Option<io::Error>,
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<InFlightBatch>,
     /// Whether the first connection has completed its handshakes.
     is_established: bool,
     /// Set from a reconnect until its first response, so that a server that accepts nothing is not tried forever.
@@ -41,7 +41,7 @@ pub(crate) struct Connection {
 
 #[derive(Debug)]
 enum ResponseDecoder {
-    Http(HttpResponses),
+    Http(HttpResponseDecoder),
     Stream(Decoder),
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct Batch {
 }
 
 #[derive(Debug)]
-struct InFlight {
+struct InFlightBatch {
     /// `None` for the protocol's handshake.
     batch: Option<Batch>,
     bytes: usize,
@@ -73,7 +73,7 @@ impl ConnectionError {
     /// Converts the error of a connection that is used for `activity`, such as "publishing".
     pub(crate) fn into_failure(self, target: &Target, activity: &'static str) -> Failure {
         match self {
-            Self::Refused(status, answer) => target.refused(activity, status, answer),
+            Self::Refused(status, answer) => target.failure_from_response(activity, status, answer),
             Self::Ended(why) => Failure::Stuck(format!("the server ended a connection used for {activity}: {why}")),
         }
     }
@@ -83,16 +83,16 @@ impl Connection {
     /// Takes over a non-blocking socket, which may still be connecting.
     pub(crate) fn new(
         target: &Arc<Target>,
-        publishing: Publishing,
+        publishing: PublishTransport,
         socket: TcpStream,
         registry: &Registry,
         token: Token,
     ) -> Result<Self, Failure> {
-        let (out, decoder, handshake) = match target.server(token.0).emitter(publishing)? {
-            None => (Vec::new(), ResponseDecoder::Http(HttpResponses::default()), None),
+        let (out, decoder, handshake) = match target.server(token.0).publisher_handshake(publishing)? {
+            None => (Vec::new(), ResponseDecoder::Http(HttpResponseDecoder::default()), None),
             // The handshake ends with a ping, whose reply is awaited.
             Some((opening, decoder)) => {
-                (opening, ResponseDecoder::Stream(decoder), Some(InFlight { batch: None, bytes: 0, responses: 1 }))
+                (opening, ResponseDecoder::Stream(decoder), Some(InFlightBatch { batch: None, bytes: 0, responses: 1 }))
             }
         };
         let mut connection = Self {
@@ -132,7 +132,7 @@ impl Connection {
         self.in_flight.len()
     }
 
-    pub(super) fn unanswered(&self) -> impl Iterator<Item = Batch> {
+    pub(super) fn unanswered_batches(&self) -> impl Iterator<Item = Batch> {
         self.in_flight.iter().filter_map(|request| request.batch)
     }
 
@@ -150,7 +150,7 @@ impl Connection {
     ) -> Result<(), ConnectionError> {
         let before = self.out.len();
         let responses = write(self.target.server(self.token.0), &mut self.out);
-        self.in_flight.push_back(InFlight { batch: Some(batch), bytes: self.out.len() - before, responses });
+        self.in_flight.push_back(InFlightBatch { batch: Some(batch), bytes: self.out.len() - before, responses });
         if self.stream.is_none() {
             return self.reconnect(registry);
         }
@@ -211,8 +211,8 @@ impl Connection {
         Ok(())
     }
 
-    fn decode(&mut self, input: &[u8]) -> Result<Answers, ProtocolError> {
-        let mut answers = Answers::default();
+    fn decode(&mut self, input: &[u8]) -> Result<ResponseSummary, ProtocolError> {
+        let mut answers = ResponseSummary::default();
         match &mut self.decoder {
             ResponseDecoder::Http(responses) => responses.feed(input, &mut answers)?,
             ResponseDecoder::Stream(decoder) => decoder.feed(input, &mut self.out, &mut |message| match message {
@@ -248,7 +248,7 @@ impl Connection {
             return Err(ConnectionError::Ended(reason));
         }
         self.stream = None;
-        self.decoder = ResponseDecoder::Http(HttpResponses::default());
+        self.decoder = ResponseDecoder::Http(HttpResponseDecoder::default());
         self.written = 0;
         if self.in_flight.is_empty() { Ok(()) } else { self.reconnect(registry) }
     }

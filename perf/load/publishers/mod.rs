@@ -10,7 +10,7 @@ mod phase;
 mod publisher;
 mod responses;
 mod stats;
-mod timetable;
+mod trace_schedule;
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -21,12 +21,12 @@ use std::time::{Duration, Instant};
 
 use mio::{Events, Poll, Token, Waker};
 
-use super::arguments::Publishing;
+use super::arguments::PublishTransport;
 use super::event::EventSource;
 use super::failure::Failure;
 use super::latencies::record;
-use super::shared::Shared;
-use super::target::{Target, Written};
+use super::run_state::RunState;
+use super::target::{SerializedEvent, Target};
 
 use connection::{Batch, Connection};
 pub(crate) use phase::Pace;
@@ -58,16 +58,16 @@ enum WaitFor {
 #[derive(Debug)]
 pub(crate) struct Publishers {
     target: Arc<Target>,
-    shared: Arc<Shared>,
+    shared: Arc<RunState>,
     source: EventSource,
-    publishing: Publishing,
+    publishing: PublishTransport,
     poll: Poll,
     events: Events,
     publishers: Vec<Publisher>,
     /// The publishers that can send, by the time at which their next batch is due.
     queue: BinaryHeap<Reverse<(u64, usize)>>,
     /// The current batch, kept to reuse its buffers.
-    written: Vec<Written>,
+    written: Vec<SerializedEvent>,
     /// When the window last held a batch back, in nanoseconds of the run.
     gated_until: u64,
     patience: Duration,
@@ -79,15 +79,15 @@ impl Publishers {
     /// Connects `count` publishers and divides the sessions among them.
     pub(crate) fn new(
         target: &Arc<Target>,
-        shared: &Arc<Shared>,
+        shared: &Arc<RunState>,
         source: EventSource,
         count: u32,
-        publishing: Publishing,
+        publishing: PublishTransport,
         patience: Duration,
     ) -> Result<Self, Failure> {
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
         let gate = Waker::new(poll.registry(), GATE).map_err(|error| Failure::Local("creating a waker", error))?;
-        shared.set_gate(gate);
+        shared.set_publisher_waker(gate);
         let mut publishers = Self {
             target: Arc::clone(target),
             shared: Arc::clone(shared),
@@ -137,17 +137,17 @@ impl Publishers {
         for index in 0..self.publishers.len() {
             let publisher = &mut self.publishers[index];
             let sessions = self.shared.session_count();
-            publisher.begin(if pace.evenly { publisher.share_of(pace.events, sessions) } else { u64::MAX });
+            publisher.start_phase(if pace.evenly { publisher.event_quota(pace.events, sessions) } else { u64::MAX });
             if let (EventSource::Replayed(replay), Some(speed)) = (&self.source, pace.speed) {
                 publisher.follow_recording(Arc::clone(replay), speed, phase.start);
             }
             self.enqueue(index, &phase, phase.start);
         }
         let result = self.run(&mut phase);
-        phase.cut_short(self.shared.now());
+        phase.end_early(self.shared.now());
         self.stats.reconnects = self.publishers.iter().map(|publisher| publisher.connection.reconnects).sum();
         self.stats.period = phase.period();
-        self.stats.not_sent = self.overdue(&phase).min(phase.left);
+        self.stats.not_sent = self.overdue_events(&phase).min(phase.left);
         result
     }
 
@@ -156,7 +156,7 @@ impl Publishers {
         while !self.shared.is_stopped() {
             let now = self.shared.now();
             if self.shared.is_publishing_stopped() {
-                phase.cut_short(now);
+                phase.end_early(now);
             }
             let next = self.send_due(phase)?;
             let is_answered = self.shared.answered.load(Ordering::SeqCst) == self.shared.sent.load(Ordering::SeqCst);
@@ -190,7 +190,7 @@ impl Publishers {
     /// Records the age of every batch in flight, which is the least that its latency will be.
     fn record_unanswered(&mut self, phase: &Phase, now: u64) {
         let followers = self.shared.mean_followers();
-        for batch in self.publishers.iter().flat_map(|publisher| publisher.connection.unanswered()) {
+        for batch in self.publishers.iter().flat_map(|publisher| publisher.connection.unanswered_batches()) {
             let (due, age) = (batch.due.saturating_sub(phase.start), now.saturating_sub(batch.due));
             self.stats.response_times.record(due, age);
             let deliveries = (batch.events as f64 * followers).round() as u64;
@@ -204,8 +204,8 @@ impl Publishers {
     fn enqueue(&mut self, index: usize, phase: &Phase, now: u64) -> bool {
         let publisher = &mut self.publishers[index];
         let has_room = publisher.connection.in_flight() < phase.in_flight_max && publisher.connection.is_flushed();
-        let recorded = publisher.timetable.as_ref().map(|timetable| timetable.next().0);
-        let due = recorded.or(phase.due(index, publisher.batches)).unwrap_or(now);
+        let recorded = publisher.timetable.as_ref().map(|timetable| timetable.peek_next().0);
+        let due = recorded.or(phase.next_due_time(index, publisher.batches)).unwrap_or(now);
         if publisher.is_queued || !has_room || publisher.share == 0 || due >= phase.end {
             return false;
         }
@@ -244,11 +244,11 @@ impl Publishers {
     }
 
     /// Returns how many events were due in the phase but have not been sent.
-    fn overdue(&self, phase: &Phase) -> u64 {
-        let published = self.shared.published();
+    fn overdue_events(&self, phase: &Phase) -> u64 {
+        let published = self.shared.published_counts();
         let overdue = self.publishers.iter().enumerate().map(|(index, publisher)| match &publisher.timetable {
-            Some(timetable) => timetable.overdue(phase.end, &published),
-            None => phase.overdue(index, publisher.batches),
+            Some(timetable) => timetable.overdue_events(phase.end, &published),
+            None => phase.overdue_events(index, publisher.batches),
         });
         overdue.fold(0, u64::saturating_add)
     }
@@ -265,7 +265,7 @@ impl Publishers {
             let possible_at = due.max(publisher.unblocked_at).max(self.gated_until);
             record(&mut self.stats.send_delay, now.saturating_sub(possible_at));
         }
-        self.written.resize_with(batch.events as usize, Written::default);
+        self.written.resize_with(batch.events as usize, SerializedEvent::default);
         for written in &mut self.written {
             let (session, seq) = publisher.next_event(|session| self.shared.next_seq(session));
             written.session = session;

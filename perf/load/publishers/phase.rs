@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::load::arguments::{LoadArgs, PaceArgs};
+use crate::load::run_state::RunState;
 use crate::load::schedule::OVERDUE_GRACE;
-use crate::load::shared::Shared;
 
 /// At a fixed rate, a publisher keeps sending while its responses are at most this late, beyond two round trips.
 /// Waiting then keeps an overloaded server's backlog short, so that the phase ends soon after its duration.
@@ -47,7 +47,7 @@ impl Pace {
     }
 
     /// Returns the pace of an activity relay scenario, which may follow a trace.
-    pub(crate) fn of_load(load: &LoadArgs) -> Self {
+    pub(crate) fn from_load_args(load: &LoadArgs) -> Self {
         Self { speed: load.recorded_timing.then_some(load.speed), ..Self::new(&load.pace) }
     }
 
@@ -79,7 +79,7 @@ pub(super) struct Phase {
 }
 
 impl Phase {
-    pub(super) fn new(pace: &Pace, start: u64, shared: &Shared, publishers: usize, round_trip: Duration) -> Self {
+    pub(super) fn new(pace: &Pace, start: u64, shared: &RunState, publishers: usize, round_trip: Duration) -> Self {
         let end = start.saturating_add(u64::try_from(pace.duration.as_nanos()).unwrap_or(u64::MAX));
         let batch = u64::from(pace.batch);
         let ahead = |window: u64| (window.saturating_sub(batch) as f64 * shared.mean_followers()).round() as u64;
@@ -105,8 +105,8 @@ impl Phase {
     }
 
     /// Returns when a publisher's next batch is due at a fixed rate, after it has sent `batches`.
-    pub(super) fn due(&self, publisher: usize, batches: u64) -> Option<u64> {
-        self.time_of_turn(batches * self.publishers + publisher as u64)
+    pub(super) fn next_due_time(&self, publisher: usize, batches: u64) -> Option<u64> {
+        self.slot_time(batches * self.publishers + publisher as u64)
     }
 
     /// Returns the time between two batches of one publisher, at a fixed rate.
@@ -114,21 +114,21 @@ impl Phase {
         self.interval.map(|interval| Duration::from_nanos((interval * self.publishers as f64) as u64))
     }
 
-    fn time_of_turn(&self, turn: u64) -> Option<u64> {
+    fn slot_time(&self, turn: u64) -> Option<u64> {
         self.interval.map(|interval| self.start.saturating_add((interval * turn as f64) as u64))
     }
 
     /// Returns how many events a publisher that has sent `batches` still had to send before the end, at a fixed rate.
-    pub(super) fn overdue(&self, publisher: usize, batches: u64) -> u64 {
+    pub(super) fn overdue_events(&self, publisher: usize, batches: u64) -> u64 {
         let Some(interval) = self.interval else { return 0 };
         let last = ((self.end - self.start) as f64 / interval).round() as u64;
-        let turns = last.saturating_add(u64::from(self.time_of_turn(last) < Some(self.end)));
+        let turns = last.saturating_add(u64::from(self.slot_time(last) < Some(self.end)));
         let own = turns.saturating_sub(publisher as u64).div_ceil(self.publishers);
         own.saturating_sub(batches).saturating_mul(self.batch)
     }
 
     /// Ends the phase at `now`, unless it has ended.
-    pub(super) fn cut_short(&mut self, now: u64) {
+    pub(super) fn end_early(&mut self, now: u64) {
         self.end = self.end.min(now);
         self.deadline = self.deadline.min(now);
     }
@@ -153,13 +153,13 @@ mod tests {
 
     #[test]
     fn phase_staggers_publishers_and_limits_batches() {
-        let shared = Shared::new(1, 1);
-        shared.on_follower(0, false);
-        shared.on_follower(0, false);
+        let shared = RunState::new(1, 1);
+        shared.add_follower(0, false);
+        shared.add_follower(0, false);
         let pace = Pace { window: Some(10), events: 6, ..pace(4, 1000.0, Duration::from_secs(1)) };
         let mut phase = Phase::new(&pace, 7, &shared, 2, Duration::ZERO);
-        let due_ms =
-            [(0, 0), (1, 0), (0, 1)].map(|(of, sent)| (phase.due(of, sent).unwrap() - phase.start) / 1_000_000);
+        let due_ms = [(0, 0), (1, 0), (0, 1)]
+            .map(|(of, sent)| (phase.next_due_time(of, sent).unwrap() - phase.start) / 1_000_000);
         assert_eq!(due_ms, [0, 4, 8]);
         assert_eq!(phase.ahead, (10 - 4) * 2);
         assert_eq!([1, u64::MAX, u64::MAX, u64::MAX].map(|share| phase.take_batch(share)), [1, 4, 1, 0]);
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn a_publisher_may_have_more_than_a_round_trip_of_batches_in_flight() {
         let pace = pace(1, 5000.0, Duration::from_secs(1));
-        assert!(Phase::new(&pace, 7, &Shared::new(1, 1), 1, Duration::from_secs(1)).in_flight_max > 5000);
+        assert!(Phase::new(&pace, 7, &RunState::new(1, 1), 1, Duration::from_secs(1)).in_flight_max > 5000);
     }
 
     proptest! {
@@ -180,11 +180,11 @@ mod tests {
             publishers in 1_usize..8,
         ) {
             let pace = pace(batch, rate.into(), Duration::from_millis(100 * tenths));
-            let phase = Phase::new(&pace, 7, &Shared::new(1, 1), publishers, Duration::ZERO);
+            let phase = Phase::new(&pace, 7, &RunState::new(1, 1), publishers, Duration::ZERO);
             for publisher in 0..publishers {
-                let due = (0..).take_while(|sent| phase.due(publisher, *sent).unwrap() < phase.end).count() as u64;
-                prop_assert_eq!(phase.overdue(publisher, 0), due * u64::from(batch));
-                prop_assert_eq!(phase.overdue(publisher, due), 0);
+                let due = (0..).take_while(|sent| phase.next_due_time(publisher, *sent).unwrap() < phase.end).count() as u64;
+                prop_assert_eq!(phase.overdue_events(publisher, 0), due * u64::from(batch));
+                prop_assert_eq!(phase.overdue_events(publisher, due), 0);
             }
         }
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::connection::Connection;
-use super::timetable::Timetable;
-use crate::load::event::replay::Replay;
+use super::trace_schedule::TraceSchedule;
+use crate::load::event::replay::TraceReplay;
 
 #[derive(Debug)]
 pub(super) struct Publisher {
@@ -13,7 +13,7 @@ pub(super) struct Publisher {
     sessions: Vec<u32>,
     rotation: usize,
     /// Replaces the rotation and the fixed rate while a trace is replayed with its recorded timing.
-    pub(super) timetable: Option<Timetable>,
+    pub(super) timetable: Option<TraceSchedule>,
     /// Batches sent in the current phase.
     pub(super) batches: u64,
     /// Events that this publisher may still send in the current phase.
@@ -42,7 +42,7 @@ impl Publisher {
     }
 
     /// Starts a phase with at most `share` events.
-    pub(super) fn begin(&mut self, share: u64) {
+    pub(super) fn start_phase(&mut self, share: u64) {
         self.connection.reconnects = 0;
         self.batches = 0;
         self.share = share;
@@ -51,13 +51,13 @@ impl Publisher {
     }
 
     /// Makes the current phase follow the recorded timing from `start`, `speed` times as fast.
-    pub(super) fn follow_recording(&mut self, replay: Arc<Replay>, speed: f64, start: u64) {
-        self.timetable = Some(Timetable::new(replay, speed, &self.sessions, start));
+    pub(super) fn follow_recording(&mut self, replay: Arc<TraceReplay>, speed: f64, start: u64) {
+        self.timetable = Some(TraceSchedule::new(replay, speed, &self.sessions, start));
     }
 
     /// Returns this publisher's share if `events` are divided evenly among all `sessions`. The lowest sessions get the
     /// remainder.
-    pub(super) fn share_of(&self, events: u64, sessions: u32) -> u64 {
+    pub(super) fn event_quota(&self, events: u64, sessions: u32) -> u64 {
         let sessions = u64::from(sessions);
         let more = self.sessions.iter().filter(|&&session| u64::from(session) < events % sessions).count();
         events / sessions * self.sessions.len() as u64 + more as u64
@@ -66,7 +66,7 @@ impl Publisher {
     /// Returns the session of the next event, and the number that `next_seq` assigns to that event.
     pub(super) fn next_event(&mut self, next_seq: impl FnOnce(u32) -> u64) -> (u32, u64) {
         if let Some(timetable) = &mut self.timetable {
-            let (_, session) = timetable.next();
+            let (_, session) = timetable.peek_next();
             let seq = next_seq(session);
             timetable.advance(seq);
             return (session, seq);

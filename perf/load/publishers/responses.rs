@@ -1,7 +1,7 @@
 //! Decodes the pipelined HTTP responses to a publisher's requests.
 
 use crate::load::decode::ProtocolError;
-use crate::load::decode::http::{Body, HeadReader};
+use crate::load::decode::http::{BodyDecoder, HeadReader};
 
 /// The part of an error response that is kept.
 const TEXT_BYTES_MAX: usize = 1024;
@@ -10,7 +10,7 @@ const REQUEST_TIMEOUT: u16 = 408;
 
 /// The responses in some input.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Answers {
+pub(super) struct ResponseSummary {
     pub(super) accepted: usize,
     /// The status and text of the first error response.
     pub(super) refused: Option<(u16, String)>,
@@ -19,7 +19,7 @@ pub(super) struct Answers {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct HttpResponses {
+pub(super) struct HttpResponseDecoder {
     head: HeadReader,
     response: Option<PartialResponse>,
 }
@@ -28,31 +28,35 @@ pub(super) struct HttpResponses {
 struct PartialResponse {
     status: u16,
     is_last: bool,
-    body: Body,
+    body: BodyDecoder,
     text: Vec<u8>,
 }
 
-impl HttpResponses {
+impl HttpResponseDecoder {
     /// Adds the responses that `input` completes to `answers`.
-    pub(super) fn feed(&mut self, mut input: &[u8], answers: &mut Answers) -> Result<(), ProtocolError> {
+    pub(super) fn feed(&mut self, mut input: &[u8], answers: &mut ResponseSummary) -> Result<(), ProtocolError> {
         while !input.is_empty() && !answers.is_closing {
             if self.response.is_none() {
                 let Some((head, after)) = self.head.feed(input)? else { break };
                 input = after;
                 let is_last = head.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
-                self.response =
-                    Some(PartialResponse { status: head.status, is_last, body: head.body()?, text: Vec::new() });
+                self.response = Some(PartialResponse {
+                    status: head.status,
+                    is_last,
+                    body: head.body_decoder()?,
+                    text: Vec::new(),
+                });
             }
             let Some(PartialResponse { status, is_last, body, text }) = &mut self.response else { break };
             let is_accepted = (200..300).contains(status);
             while !input.is_empty() && !body.is_done() {
-                let piece = body.next(&mut input)?;
+                let piece = body.next_content(&mut input)?;
                 if !is_accepted && text.len() < TEXT_BYTES_MAX {
                     text.extend_from_slice(piece);
                 }
             }
             // A proxy's error page may have no length, and then ends with the connection.
-            if body.is_done() || matches!(body, Body::UntilClose) {
+            if body.is_done() || matches!(body, BodyDecoder::UntilClose) {
                 answers.is_closing = *is_last || *status == REQUEST_TIMEOUT;
                 if is_accepted {
                     answers.accepted += 1;
@@ -72,10 +76,10 @@ mod tests {
 
     const ACCEPTED: &str = "HTTP/1.1 202 Accepted\r\nContent-Length: 14\r\n\r\n{\"accepted\":1}";
 
-    fn assert_answers(responses: &[&str], expected: &Answers) {
+    fn assert_response_summary(responses: &[&str], expected: &ResponseSummary) {
         let input = responses.concat().into_bytes();
         for piece in 1..=input.len() {
-            let (mut responses, mut answers) = (HttpResponses::default(), Answers::default());
+            let (mut responses, mut answers) = (HttpResponseDecoder::default(), ResponseSummary::default());
             for cut in input.chunks(piece) {
                 responses.feed(cut, &mut answers).unwrap();
             }
@@ -84,18 +88,21 @@ mod tests {
     }
 
     #[test]
-    fn responses_are_counted_at_any_split_and_the_first_refusal_is_kept() {
+    fn responses_are_counted_at_any_split_and_the_first_error_is_kept() {
         let refused = "HTTP/1.1 400 Bad Request\r\nContent-Length: 5\r\n\r\nwrong";
         let empty = "HTTP/1.1 204 No Content\r\n\r\n";
-        let expected = Answers { accepted: 3, refused: Some((400, "wrong".to_owned())), is_closing: false };
-        assert_answers(&[ACCEPTED, empty, refused, ACCEPTED], &expected);
+        let expected = ResponseSummary { accepted: 3, refused: Some((400, "wrong".to_owned())), is_closing: false };
+        assert_response_summary(&[ACCEPTED, empty, refused, ACCEPTED], &expected);
     }
 
     #[test]
     fn a_last_response_or_an_idle_timeout_closes_the_connection() {
         let last = "HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
-        assert_answers(&[ACCEPTED, last], &Answers { accepted: 2, refused: None, is_closing: true });
+        assert_response_summary(&[ACCEPTED, last], &ResponseSummary { accepted: 2, refused: None, is_closing: true });
         let timeout = "HTTP/1.1 408 Request Time-out\r\nContent-Length: 4\r\n\r\nidle";
-        assert_answers(&[ACCEPTED, timeout], &Answers { accepted: 1, refused: None, is_closing: true });
+        assert_response_summary(
+            &[ACCEPTED, timeout],
+            &ResponseSummary { accepted: 1, refused: None, is_closing: true },
+        );
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 use crate::load::latencies::Latencies;
+use crate::load::phase_stats::nanosecond_histogram;
 use crate::load::schedule::p99;
-use crate::load::span::nanoseconds;
-use crate::load::units::duration;
+use crate::load::units::format_duration;
 
 /// With a shorter round trip, waiting for it cannot be told apart from the server's work.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
@@ -38,9 +38,9 @@ pub(crate) struct PublisherStats {
 impl PublisherStats {
     pub(super) fn new() -> Self {
         Self {
-            send_delay: nanoseconds(),
+            send_delay: nanosecond_histogram(),
             response_times: Latencies::new(),
-            response_gaps: nanoseconds(),
+            response_gaps: nanosecond_histogram(),
             unanswered_deliveries: Latencies::new(),
             period: None,
             bytes: 0,
@@ -50,30 +50,30 @@ impl PublisherStats {
     }
 
     /// Returns the median time between a busy connection's responses, if that is too long for the rate.
-    fn lagging_gap(&self) -> Option<Duration> {
+    fn excessive_response_interval(&self) -> Option<Duration> {
         let (period, gap) = (self.period?, Duration::from_nanos(self.response_gaps.value_at_percentile(50.0)));
         (gap > period.mul_f64(1.05)).then_some(gap)
     }
 
     /// If the publishers fell behind, returns how many times as many would keep up at the current response rate. That
     /// is 1 if only their reconnects were too slow.
-    pub(crate) fn publishers_factor(&self, round_trip: Duration) -> Option<f64> {
-        let lag = self.lagging_gap().zip(self.period).map(|(gap, period)| gap.div_duration_f64(period));
-        lag.or(self.shortage(round_trip).map(|_| 1.0))
+    pub(crate) fn needed_publishers_factor(&self, round_trip: Duration) -> Option<f64> {
+        let lag = self.excessive_response_interval().zip(self.period).map(|(gap, period)| gap.div_duration_f64(period));
+        lag.or(self.diagnose_publisher_shortage(round_trip).map(|_| 1.0))
     }
 
     /// Returns the p99 response time and an explanation, if more publishers would have avoided that delay.
-    pub(crate) fn shortage(&self, round_trip: Duration) -> Option<(Duration, String)> {
+    pub(crate) fn diagnose_publisher_shortage(&self, round_trip: Duration) -> Option<(Duration, String)> {
         let period = self.period.filter(|_| round_trip >= ROUND_TRIP_MIN)?;
-        let responses = self.response_times.whole();
-        let gap = self.lagging_gap().unwrap_or_default();
+        let responses = self.response_times.merged();
+        let gap = self.excessive_response_interval().unwrap_or_default();
         let is_serialized = (round_trip.mul_f64(0.9)..round_trip.mul_f64(1.5)).contains(&gap);
         let pause = round_trip * RECONNECT_ROUND_TRIPS;
         let delayed = self.reconnects as f64 * pause.div_duration_f64(period).max(1.0);
         let cause = if is_serialized {
             format!(
                 "a publisher got only one response every {}, as behind a proxy that does not pipeline",
-                duration(gap)
+                format_duration(gap)
             )
         } else if delayed > responses.len() as f64 * DELAYED_SHARE_MIN && p99(&responses) <= pause * 2 {
             "events waited while their publisher reconnected".to_owned()
@@ -91,7 +91,7 @@ mod tests {
     const MILLISECOND: u64 = 1_000_000;
 
     /// Returns the stats of 4,000 batches at 500 per second, of which 3 % take `slow_ms`.
-    fn stats(reconnects: u64, slow_ms: u64) -> PublisherStats {
+    fn sample_stats(reconnects: u64, slow_ms: u64) -> PublisherStats {
         let mut stats = PublisherStats { period: Some(Duration::from_millis(2)), reconnects, ..PublisherStats::new() };
         stats.response_times.record_many(0, 21 * MILLISECOND, 3880);
         stats.response_times.record_many(0, slow_ms * MILLISECOND, 120);
@@ -100,7 +100,10 @@ mod tests {
 
     #[test]
     fn reconnects_explain_only_a_delay_of_a_few_round_trips() {
-        let explains = |stats: PublisherStats| stats.shortage(Duration::from_millis(20)).is_some();
-        assert_eq!([stats(4, 80), stats(0, 80), stats(4, 2000)].map(explains), [true, false, false]);
+        let explains = |stats: PublisherStats| stats.diagnose_publisher_shortage(Duration::from_millis(20)).is_some();
+        assert_eq!(
+            [sample_stats(4, 80), sample_stats(0, 80), sample_stats(4, 2000)].map(explains),
+            [true, false, false]
+        );
     }
 }

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::load::span::Spread;
-use crate::load::units::{fitting, shown};
+use crate::load::phase_stats::ValueRange;
+use crate::load::units::{best_unit, format_number};
 
 /// Name suffixes and their units. The first match applies.
 const UNITS: [(&str, &str); 9] = [
@@ -50,7 +50,7 @@ pub(super) struct Figure {
     pub(super) name: String,
     pub(super) value: f64,
     /// The minimum and maximum over parts of the run.
-    pub(super) spread: Option<Spread>,
+    pub(super) spread: Option<ValueRange>,
 }
 
 impl Figure {
@@ -68,34 +68,35 @@ impl Figure {
     }
 
     /// Returns the formatted value and its unit, which is empty for a count.
-    pub(super) fn shown(&self) -> (String, &'static str) {
-        (self.written(self.value), fitting(self.value, unit(&self.name)).1)
+    pub(super) fn display_value_and_unit(&self) -> (String, &'static str) {
+        (self.format_value(self.value), best_unit(self.value, unit_from_name(&self.name)).1)
     }
 
     /// Returns the range in the value's unit, such as "0.97–1.10", or an empty string if it is unknown.
-    pub(super) fn range(&self) -> String {
-        let range = |spread: Spread| format!("{}–{}", self.written(spread.least), self.written(spread.greatest));
+    pub(super) fn format_range(&self) -> String {
+        let range =
+            |spread: ValueRange| format!("{}–{}", self.format_value(spread.least), self.format_value(spread.greatest));
         self.spread.map(range).unwrap_or_default()
     }
 
     /// Formats `value` in this figure's display unit. Ratios have two decimals.
-    fn written(&self, value: f64) -> String {
-        match fitting(self.value, unit(&self.name)) {
+    fn format_value(&self, value: f64) -> String {
+        match best_unit(self.value, unit_from_name(&self.name)) {
             (_, "×") => format!("{value:.2}"),
-            (scale, _) => shown(value / scale),
+            (scale, _) => format_number(value / scale),
         }
     }
 
     /// Returns the JSON members for the value and its range, if any.
-    pub(super) fn members(&self) -> impl Iterator<Item = (String, Value)> {
-        let spread = self.spread.map(|Spread { least, greatest }| [("_least", least), ("_greatest", greatest)]);
+    pub(super) fn json_members(&self) -> impl Iterator<Item = (String, Value)> {
+        let spread = self.spread.map(|ValueRange { least, greatest }| [("_least", least), ("_greatest", greatest)]);
         std::iter::once(("", self.value))
             .chain(spread.into_iter().flatten())
-            .map(|(end, value)| (format!("{}{end}", self.name), number(value)))
+            .map(|(end, value)| (format!("{}{end}", self.name), json_number(value)))
     }
 }
 
-fn unit(name: &str) -> &'static str {
+fn unit_from_name(name: &str) -> &'static str {
     if name.contains("_us_per_") {
         return "µs";
     }
@@ -106,14 +107,14 @@ fn unit(name: &str) -> &'static str {
 }
 
 /// Converts a value to JSON, as an integer if it is whole.
-fn number(value: f64) -> Value {
+fn json_number(value: f64) -> Value {
     if value.fract() == 0.0 && value.abs() < 9e15 { json!(value as i64) } else { json!(value) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::units::time;
+    use crate::load::units::format_micros;
 
     fn figure(name: &str, value: f64) -> Figure {
         Figure { name: name.into(), value, spread: None }
@@ -138,12 +139,12 @@ mod tests {
             ("p99_with_to_without", ("p99, with / without", "×")),
         ] {
             let figure = figure(name, 1.0);
-            assert_eq!((figure.label().as_str(), figure.shown().1), expected, "{name}");
+            assert_eq!((figure.label().as_str(), figure.display_value_and_unit().1), expected, "{name}");
         }
     }
 
     #[test]
-    fn units_fit_their_values() {
+    fn display_units_are_scaled_to_their_values() {
         for (name, value, expected) in [
             ("latency_p50_us", 999.0, ("999", "µs")),
             ("latency_p99_us", 1250.0, ("1.25", "ms")),
@@ -153,18 +154,18 @@ mod tests {
             ("server_memory_bytes", 6_815_744.0, ("6.50", "MiB")),
             ("measured_s", 10.0, ("10", "s")),
         ] {
-            let (shown, unit) = figure(name, value).shown();
+            let (shown, unit) = figure(name, value).display_value_and_unit();
             assert_eq!((shown.as_str(), unit), expected, "{name}");
         }
-        assert_eq!([100.0, 1000.0, 2_500.0].map(time), ["100 µs", "1 ms", "2.50 ms"]);
+        assert_eq!([100.0, 1000.0, 2_500.0].map(format_micros), ["100 µs", "1 ms", "2.50 ms"]);
     }
 
     #[test]
-    fn a_spread_has_the_unit_of_its_value() {
-        let spread = Some(Spread { least: 900.0, greatest: 3100.0 });
+    fn a_range_is_shown_in_the_unit_of_its_value() {
+        let spread = Some(ValueRange { least: 900.0, greatest: 3100.0 });
         let figure = Figure { spread, ..figure("latency_p99_us", 1250.0) };
-        assert_eq!(figure.range(), "0.900–3.10");
-        let members: Vec<(String, Value)> = figure.members().collect();
+        assert_eq!(figure.format_range(), "0.900–3.10");
+        let members: Vec<(String, Value)> = figure.json_members().collect();
         let expected = [("latency_p99_us", 1250), ("latency_p99_us_least", 900), ("latency_p99_us_greatest", 3100)];
         assert_eq!(members, expected.map(|(name, value)| (name.to_owned(), json!(value))));
     }

@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, IntervalLogWriterBuilder, LogEntry};
 use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 
-use super::seconds::Times;
+use super::per_second::Timings;
 use super::{Report, VERSION};
 use crate::load::failure::Failure;
 use crate::load::latencies::{add_histogram, compact_histogram};
@@ -38,11 +38,12 @@ impl Report {
     }
 
     /// Creates the report of the latencies in these logs, aligned by their clocks.
-    pub(crate) fn merged(files: &[PathBuf]) -> Result<Self, Failure> {
+    pub(crate) fn from_histogram_logs(files: &[PathBuf]) -> Result<Self, Failure> {
         let mut intervals = Vec::new();
         for path in files {
-            intervals
-                .extend(read(path).map_err(|why| Failure::Usage(format!("cannot read {}: {why}", path.display())))?);
+            intervals.extend(
+                read_log(path).map_err(|why| Failure::Usage(format!("cannot read {}: {why}", path.display())))?,
+            );
         }
         let first = intervals.iter().map(|(start, _)| *start).min().unwrap_or_default();
         let (mut whole, mut seconds) = (compact_histogram(), BTreeMap::new());
@@ -54,14 +55,14 @@ impl Report {
         let mut report = Self::new("merge");
         report.began = UNIX_EPOCH.checked_add(first).unwrap_or(UNIX_EPOCH);
         report.conclusion = Some(format!("merged {} latencies; the logs hold no delivery checks", whole.len()));
-        report.figure("latencies", whole.len() as f64);
-        report.main_times("latency", Times { title: "Latency", whole, seconds });
+        report.add_figure("latencies", whole.len() as f64);
+        report.set_main_timings("latency", Timings { title: "Latency", whole, seconds });
         Ok(report)
     }
 }
 
 /// Returns a log's histograms, and their start times since the Unix epoch.
-fn read(path: &Path) -> Result<Vec<(Duration, Histogram<u64>)>, String> {
+fn read_log(path: &Path) -> Result<Vec<(Duration, Histogram<u64>)>, String> {
     const INVALID: &str = "it is not an HdrHistogram log, or it is damaged";
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
     // Editors add a byte order mark or blank lines, change the line endings, or remove the last one.

@@ -1,14 +1,14 @@
-//! A run's results, rendered as text, JSON or an HTML [`page`].
+//! A run's results, rendered as text, JSON or an HTML [`html`].
 //!
-//! A [`figure`]'s name includes its unit, at the end or before `per`. An incomplete run reports missing events as
+//! A [`add_figure`]'s name includes its unit, at the end or before `per`. An incomplete run reports missing events as
 //! `undelivered` rather than `lost`, because they may still have been in flight.
 
+mod capacity_steps;
 mod chart;
 mod figure;
 mod histogram_log;
-mod page;
-mod seconds;
-mod steps;
+mod html;
+mod per_second;
 mod verdict;
 
 use std::io::Write as _;
@@ -17,20 +17,20 @@ use std::time::SystemTime;
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
-use super::check::Tally;
 use super::consumers::ConsumerStats;
+use super::delivery_check::DeliveryCounts;
 use super::failure::Failure;
 use super::latencies::Latencies;
-use super::process;
+use super::phase_stats::{IntervalStats, PhaseStats, ValueRange};
+use super::process_stats;
 use super::publishers::PublisherStats;
-use super::schedule::{BUSY, Bottleneck, Schedule};
-use super::span::{Slice, Span, Spread};
-use super::units::time;
+use super::schedule::{BUSY, Bottleneck, ScheduleStats};
+use super::units::format_micros;
 
-use chart::Run;
+pub(crate) use capacity_steps::{SearchStep, SearchSteps};
+use chart::NamedRun;
 use figure::Figure;
-use seconds::Times;
-pub(crate) use steps::{Step, Steps};
+use per_second::Timings;
 pub(crate) use verdict::Verdict;
 
 /// The report warns if the generator's p99 send delay exceeds this fraction of the p99 latency.
@@ -58,7 +58,7 @@ pub(crate) struct Report {
     pub(crate) conclusion: Option<String>,
     /// What limited the run, and the evidence.
     pub(crate) bottleneck: Option<(Bottleneck, String)>,
-    schedule: Option<Schedule>,
+    schedule: Option<ScheduleStats>,
     delivered: u64,
     /// Deliveries that the server left out with a notice.
     dropped: u64,
@@ -73,13 +73,13 @@ pub(crate) struct Report {
     /// A description of the generator's machine.
     machine: String,
     /// Titled histograms to plot by percentile.
-    curves: Vec<(&'static str, Run<Histogram<u64>>)>,
-    timelines: Vec<Run<Vec<Slice>>>,
+    curves: Vec<(&'static str, NamedRun<Histogram<u64>>)>,
+    timelines: Vec<NamedRun<Vec<IntervalStats>>>,
     /// When the measured phase began, its latencies, and its events and deliveries in each second.
     began: SystemTime,
-    times: Option<Times>,
+    times: Option<Timings>,
     counts_by_second: Vec<[u64; 2]>,
-    pub(crate) steps: Option<Steps>,
+    pub(crate) steps: Option<SearchSteps>,
 }
 
 impl Report {
@@ -101,7 +101,7 @@ impl Report {
             run: "",
             incomplete: None,
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-            machine: process::machine(),
+            machine: process_stats::describe_machine(),
             curves: Vec::new(),
             timelines: Vec::new(),
             began: SystemTime::now(),
@@ -111,46 +111,48 @@ impl Report {
         }
     }
 
-    pub(crate) fn figure(&mut self, name: impl Into<String>, value: f64) {
-        self.figure_with_spread(name, value, None);
+    pub(crate) fn add_figure(&mut self, name: impl Into<String>, value: f64) {
+        self.add_figure_with_range(name, value, None);
     }
 
-    pub(crate) fn value(&self, name: &str) -> Option<f64> {
+    pub(crate) fn figure_value(&self, name: &str) -> Option<f64> {
         self.figures.iter().find(|figure| figure.name == name).map(|figure| figure.value)
     }
 
     /// Adds a figure before all others.
-    pub(crate) fn headline_figure(&mut self, name: &str, value: f64) {
+    pub(crate) fn add_headline_figure(&mut self, name: &str, value: f64) {
         self.figures.insert(0, Figure { name: name.into(), value, spread: None });
     }
 
     /// Adds a figure with its minimum and maximum over parts of the run.
-    fn figure_with_spread(&mut self, name: impl Into<String>, value: f64, spread: Option<Spread>) {
+    fn add_figure_with_range(&mut self, name: impl Into<String>, value: f64, spread: Option<ValueRange>) {
         // The parts omit the time after the last full slice, so the value may be outside their range.
-        let spread =
-            spread.map(|Spread { least, greatest }| Spread { least: least.min(value), greatest: greatest.max(value) });
+        let spread = spread.map(|ValueRange { least, greatest }| ValueRange {
+            least: least.min(value),
+            greatest: greatest.max(value),
+        });
         self.figures.push(Figure { name: name.into(), value, spread });
     }
 
     /// Adds the ratio of two runs' values, and its range over their `parts`.
-    pub(crate) fn ratio(&mut self, name: &str, with_without: [f64; 2], parts: impl Iterator<Item = [f64; 2]>) {
+    pub(crate) fn add_ratio(&mut self, name: &str, with_without: [f64; 2], parts: impl Iterator<Item = [f64; 2]>) {
         let ratio = |[with, without]: [f64; 2]| with / without;
-        let spread = Spread::of(parts.map(ratio));
+        let spread = ValueRange::from_values(parts.map(ratio));
         if spread.is_none() {
             self.notes.push(
                 "the runs were too short to estimate how much the result varies; use --duration 1s or more".into(),
             );
         }
-        self.figure_with_spread(name, ratio(with_without), spread);
+        self.add_figure_with_range(name, ratio(with_without), spread);
     }
 
     /// Adds the delivery counts as figures, and updates the verdict.
-    pub(crate) fn tally(&mut self, tally: &Tally, expected: u64) {
-        self.figure("expected", expected as f64);
-        self.figure("delivered", tally.delivered as f64);
+    pub(crate) fn add_delivery_counts(&mut self, tally: &DeliveryCounts, expected: u64) {
+        self.add_figure("expected", expected as f64);
+        self.add_figure("delivered", tally.delivered as f64);
         if tally.delivered + tally.lost > 0 {
             let lost = if self.incomplete.is_some() { "undelivered" } else { "lost" };
-            self.figure(lost, tally.lost as f64);
+            self.add_figure(lost, tally.lost as f64);
         }
         for (name, count) in [
             ("duplicated", tally.duplicated),
@@ -159,72 +161,87 @@ impl Report {
             ("shed_announced", tally.shed),
             ("misannounced", tally.misannounced),
         ] {
-            self.figure(name, count as f64);
+            self.add_figure(name, count as f64);
         }
         self.update_verdict(tally);
     }
 
     /// Updates the verdict from the delivery counts.
-    pub(crate) fn update_verdict(&mut self, tally: &Tally) {
+    pub(crate) fn update_verdict(&mut self, tally: &DeliveryCounts) {
         let lost = if self.incomplete.is_some() { 0 } else { tally.lost };
-        let tally = Tally { lost, ..*tally };
+        let tally = DeliveryCounts { lost, ..*tally };
         self.delivered += tally.delivered;
         self.dropped += tally.shed + tally.covered_by_gaps;
-        self.sound &= tally.is_sound();
-        self.has_corruption |= !Tally { lost: 0, ..tally }.is_sound();
-        let found = tally.faults().into_iter().filter(|(_, count)| *count > 0);
+        self.sound &= tally.is_error_free();
+        self.has_corruption |= !DeliveryCounts { lost: 0, ..tally }.is_error_free();
+        let found = tally.error_counts().into_iter().filter(|(_, count)| *count > 0);
         self.faults.extend(found.map(|(what, count)| format!("{count} {what}")));
     }
 
     /// Fails the run with an error other than a delivery count.
-    pub(crate) fn fault(&mut self, what: String) {
+    pub(crate) fn add_error(&mut self, what: String) {
         self.sound = false;
         self.faults.push(what);
     }
 
     /// Compares the cost of publishing without and with non-matching subscriptions.
-    pub(crate) fn compare_spans(&mut self, without: &Span, with: &Span) {
+    pub(crate) fn compare_phases(&mut self, without: &PhaseStats, with: &PhaseStats) {
         if without.server_cpu.is_some() {
-            let cpu = Slice::cpu_us_per_event;
-            self.figure_with_spread("server_cpu_us_per_event_without", cpu(&without.whole()), without.spread(cpu));
-            let parts =
-                with.parts().into_iter().zip(without.parts()).map(|(with, without)| [cpu(&with), cpu(&without)]);
-            self.ratio("cpu_with_to_without", [cpu(&with.whole()), cpu(&without.whole())], parts);
+            let cpu = IntervalStats::cpu_us_per_event;
+            self.add_figure_with_range(
+                "server_cpu_us_per_event_without",
+                cpu(&without.totals()),
+                without.range_over_parts(cpu),
+            );
+            let parts = with
+                .interleaved_parts()
+                .into_iter()
+                .zip(without.interleaved_parts())
+                .map(|(with, without)| [cpu(&with), cpu(&without)]);
+            self.add_ratio("cpu_with_to_without", [cpu(&with.totals()), cpu(&without.totals())], parts);
         }
-        let rate = Slice::events_per_s;
-        self.figure_with_spread("events_per_s_without", rate(&without.whole()), without.spread(rate));
+        let rate = IntervalStats::events_per_s;
+        self.add_figure_with_range("events_per_s_without", rate(&without.totals()), without.range_over_parts(rate));
     }
 
     /// Adds a span's rates, CPU and timeline.
-    pub(crate) fn span(&mut self, span: Span) {
-        let whole = span.whole();
+    pub(crate) fn add_phase_stats(&mut self, span: PhaseStats) {
+        let whole = span.totals();
         self.began = span.began.unwrap_or(self.began);
         self.counts_by_second = span.counts_by_second();
         if let Some(schedule) = &span.schedule {
-            self.figure("due", span.sent.saturating_add(schedule.not_sent) as f64);
-            self.figure("not_sent", schedule.not_sent as f64);
-            self.figure("round_trip_us", schedule.round_trip.as_nanos() as f64 / 1e3);
+            self.add_figure("due", span.sent.saturating_add(schedule.not_sent) as f64);
+            self.add_figure("not_sent", schedule.not_sent as f64);
+            self.add_figure("round_trip_us", schedule.round_trip.as_nanos() as f64 / 1e3);
             if schedule.reconnects > 0 {
-                self.figure("publisher_reconnects", schedule.reconnects as f64);
+                self.add_figure("publisher_reconnects", schedule.reconnects as f64);
             }
             if schedule.not_sent > 0 {
-                self.miss(format!("{} events were due but not sent", schedule.not_sent));
+                self.mark_too_slow(format!("{} events were due but not sent", schedule.not_sent));
             }
         }
         self.schedule.clone_from(&span.schedule);
-        self.figure("measured_s", span.seconds);
-        self.figure_with_spread("events_per_s", whole.events_per_s(), span.spread(Slice::events_per_s));
+        self.add_figure("measured_s", span.seconds);
+        self.add_figure_with_range(
+            "events_per_s",
+            whole.events_per_s(),
+            span.range_over_parts(IntervalStats::events_per_s),
+        );
         if span.delivered > 0 {
-            self.figure_with_spread("deliveries_per_s", whole.deliveries_per_s(), span.spread(Slice::deliveries_per_s));
+            self.add_figure_with_range(
+                "deliveries_per_s",
+                whole.deliveries_per_s(),
+                span.range_over_parts(IntervalStats::deliveries_per_s),
+            );
         }
         if span.event_bytes > 0 {
             let received = span.delivered.saturating_sub(span.excused).max(1);
             let [wire, events, deliveries] = [span.wire_bytes, span.event_bytes, received].map(|sum| sum as f64);
             let wire = (wire * (events / (events + span.foreign_bytes as f64))).round();
-            self.figure("wire_bytes", wire);
-            self.figure("wire_per_delivery_bytes", wire / deliveries);
-            self.figure("mean_event_bytes", events / deliveries);
-            self.figure("wire_to_event_ratio", wire / events);
+            self.add_figure("wire_bytes", wire);
+            self.add_figure("wire_per_delivery_bytes", wire / deliveries);
+            self.add_figure("mean_event_bytes", events / deliveries);
+            self.add_figure("wire_to_event_ratio", wire / events);
         }
         if span.foreign_bytes > 0 {
             self.notes.push(format!(
@@ -234,18 +251,18 @@ impl Report {
             ));
         }
         if let Some(cpu) = span.server_cpu {
-            self.figure("server_cpu_share", cpu.as_secs_f64() / span.seconds);
+            self.add_figure("server_cpu_share", cpu.as_secs_f64() / span.seconds);
             for (name, of, figure) in [
-                ("server_cpu_us_per_event", span.sent, Slice::cpu_us_per_event as fn(&Slice) -> f64),
-                ("server_cpu_us_per_delivery", span.delivered, Slice::cpu_us_per_delivery),
+                ("server_cpu_us_per_event", span.sent, IntervalStats::cpu_us_per_event as fn(&IntervalStats) -> f64),
+                ("server_cpu_us_per_delivery", span.delivered, IntervalStats::cpu_us_per_delivery),
             ] {
                 if of > 0 {
-                    self.figure_with_spread(name, figure(&whole), span.spread(figure));
+                    self.add_figure_with_range(name, figure(&whole), span.range_over_parts(figure));
                 }
             }
         }
-        self.figure("generator_busiest_thread_share", span.busiest_thread);
-        self.figure("generator_share", span.generator);
+        self.add_figure("generator_busiest_thread_share", span.busiest_thread);
+        self.add_figure("generator_share", span.generator);
         if span.busiest_thread >= BUSY || span.generator >= BUSY {
             self.notes.push(
                 "aep-load was near its CPU limit and may have been the bottleneck; server CPU per delivery \
@@ -253,82 +270,82 @@ impl Report {
                     .into(),
             );
         }
-        self.timeline(span.timeline);
+        self.add_timeline(span.timeline);
     }
 
     /// Adds the first of two runs, with which the second is compared.
-    pub(crate) fn baseline(&mut self, span: Span) {
-        if let Some(Schedule { not_sent: count @ 1.., .. }) = span.schedule {
-            self.miss(format!("{count} events were due but not sent in the first run"));
+    pub(crate) fn add_baseline(&mut self, span: PhaseStats) {
+        if let Some(ScheduleStats { not_sent: count @ 1.., .. }) = span.schedule {
+            self.mark_too_slow(format!("{count} events were due but not sent in the first run"));
         }
-        self.timeline(span.timeline);
+        self.add_timeline(span.timeline);
     }
 
     /// Adds a run to the throughput chart.
-    fn timeline(&mut self, timeline: Vec<Slice>) {
+    fn add_timeline(&mut self, timeline: Vec<IntervalStats>) {
         if !timeline.is_empty() {
             self.timelines.push((self.run, timeline));
         }
     }
 
     /// Adds a run to the percentile chart.
-    pub(crate) fn curve(&mut self, of: &'static str, times: &Histogram<u64>) {
+    pub(crate) fn add_percentile_curve(&mut self, of: &'static str, times: &Histogram<u64>) {
         self.curves.push((of, (self.run, times.clone())));
     }
 
     /// Adds the latencies and the generator's send delay.
-    pub(crate) fn latency(&mut self, latencies: &Latencies, send_delay: &Histogram<u64>) {
-        let latency = &latencies.whole();
+    pub(crate) fn add_latency(&mut self, latencies: &Latencies, send_delay: &Histogram<u64>) {
+        let latency = &latencies.merged();
         if !send_delay.is_empty() {
             let lag = p99_us(send_delay);
-            self.figure("generator_lag_p99_us", lag);
+            self.add_figure("generator_lag_p99_us", lag);
             if !latency.is_empty() && lag > SEND_DELAY_WARNING_FRACTION * p99_us(latency) {
                 self.notes.push(format!(
                     "aep-load sent events late, which inflates the latencies: its p99 send delay was {}, and the \
                      measured p99 latency was {}",
-                    time(lag),
-                    time(p99_us(latency))
+                    format_micros(lag),
+                    format_micros(p99_us(latency))
                 ));
             }
         }
         if !latency.is_empty() {
-            self.figure("latencies", latency.len() as f64);
-            self.times("latency", "Latency", latencies);
+            self.add_figure("latencies", latency.len() as f64);
+            self.add_timings("latency", "Latency", latencies);
         }
     }
 
     /// Adds the latencies of a run's deliveries. Events that a silent server never answered count with their age.
-    pub(crate) fn delivery_latency(&mut self, delivered: &Latencies, publishers: &PublisherStats) {
+    pub(crate) fn add_delivery_latency(&mut self, delivered: &Latencies, publishers: &PublisherStats) {
         let mut latencies = Latencies::new();
         latencies.add(delivered);
         latencies.add(&publishers.unanswered_deliveries);
-        self.latency(&latencies, &publishers.send_delay);
+        self.add_latency(&latencies, &publishers.send_delay);
     }
 
     /// Adds the times that `--p99`, `--histograms` and the results for each second refer to.
-    pub(crate) fn times(&mut self, what: &str, title: &'static str, latencies: &Latencies) {
-        let seconds = (0..).zip(latencies.seconds().iter().cloned()).collect();
-        self.main_times(what, Times { title, whole: latencies.whole(), seconds });
+    pub(crate) fn add_timings(&mut self, what: &str, title: &'static str, latencies: &Latencies) {
+        let seconds = (0..).zip(latencies.per_second().iter().cloned()).collect();
+        self.set_main_timings(what, Timings { title, whole: latencies.merged(), seconds });
     }
 
-    fn main_times(&mut self, what: &str, times: Times) {
-        self.percentiles(what, &times.whole);
-        self.curve(times.title, &times.whole);
+    fn set_main_timings(&mut self, what: &str, times: Timings) {
+        self.add_percentiles(what, &times.whole);
+        self.add_percentile_curve(times.title, &times.whole);
         self.times = Some(times);
     }
 
     /// Adds the percentiles of a histogram of nanoseconds.
-    pub(crate) fn percentiles(&mut self, what: &str, histogram: &Histogram<u64>) {
+    pub(crate) fn add_percentiles(&mut self, what: &str, histogram: &Histogram<u64>) {
         for (name, percentile) in PERCENTILES {
-            self.figure(format!("{what}_{name}_us"), histogram.value_at_percentile(percentile) as f64 / 1e3);
+            self.add_figure(format!("{what}_{name}_us"), histogram.value_at_percentile(percentile) as f64 / 1e3);
         }
-        self.figure(format!("{what}_max_us"), histogram.max() as f64 / 1e3);
+        self.add_figure(format!("{what}_max_us"), histogram.max() as f64 / 1e3);
     }
 
     /// Adds the consumers' delivery counts, compression, reconnects and gaps.
-    pub(crate) fn seen(&mut self, seen: &ConsumerStats, expected: u64) {
-        self.tally(&seen.tally, expected);
-        self.compression(seen);
+    pub(crate) fn add_consumer_stats(&mut self, seen: &ConsumerStats, expected: u64) {
+        self.add_delivery_counts(&seen.tally, expected);
+        self.add_compression_stats(seen);
         for (name, count) in [
             ("cuts_and_resumes", seen.cuts),
             ("replay_exhausted", seen.exhausted),
@@ -337,7 +354,7 @@ impl Report {
             ("covered_by_gaps", seen.tally.covered_by_gaps),
         ] {
             if count > 0 {
-                self.figure(name, count as f64);
+                self.add_figure(name, count as f64);
             }
         }
         if seen.gaps > 0 {
@@ -350,9 +367,9 @@ impl Report {
     }
 
     /// Adds how many connections were compressed, if consumers offered compression.
-    pub(crate) fn compression(&mut self, seen: &ConsumerStats) {
+    pub(crate) fn add_compression_stats(&mut self, seen: &ConsumerStats) {
         if seen.compressed + seen.compression_declined > 0 {
-            self.figure("compressed_connections", seen.compressed as f64);
+            self.add_figure("compressed_connections", seen.compressed as f64);
         }
         if seen.compression_declined > 0 {
             self.notes.push(format!(
@@ -363,7 +380,7 @@ impl Report {
     }
 
     /// Adds the outcomes of tracked deliveries. `pending` is the number that the server unexpectedly still holds.
-    pub(crate) fn outcomes(&mut self, seen: &ConsumerStats, pending: u64) {
+    pub(crate) fn add_delivery_outcomes(&mut self, seen: &ConsumerStats, pending: u64) {
         let outcomes = &seen.outcomes;
         for (name, count) in [
             ("acknowledged", outcomes.acknowledged),
@@ -372,25 +389,25 @@ impl Report {
             ("dead_lettered", outcomes.dead_lettered),
             ("left_pending", pending),
         ] {
-            self.figure(name, count as f64);
+            self.add_figure(name, count as f64);
         }
         if pending > 0 && self.incomplete.is_none() {
-            self.fault(format!("{pending} tracked deliveries left pending"));
+            self.add_error(format!("{pending} tracked deliveries left pending"));
         }
-        self.percentiles("ack", &seen.acknowledging);
+        self.add_percentiles("ack", &seen.acknowledging);
     }
 
     /// Adds memory per connection, from the server's memory before and after connecting.
-    pub(crate) fn memory(&mut self, before: Option<u64>, after: Option<u64>, connections: u64) {
+    pub(crate) fn add_memory_per_connection(&mut self, before: Option<u64>, after: Option<u64>, connections: u64) {
         if let (Some(before), Some(after)) = (before, after) {
-            self.figure("server_memory_bytes", after as f64);
-            self.figure("memory_per_connection_bytes", after.saturating_sub(before) as f64 / connections as f64);
+            self.add_figure("server_memory_bytes", after as f64);
+            self.add_figure("memory_per_connection_bytes", after.saturating_sub(before) as f64 / connections as f64);
         }
     }
 
     /// Prints the report, as text or JSON.
     pub(crate) fn print(&self, as_json: bool) -> Result<(), Failure> {
-        let text = if as_json { format!("{:#}\n", self.json()) } else { self.text() };
+        let text = if as_json { format!("{:#}\n", self.to_json()) } else { self.to_text() };
         match std::io::stdout().write_all(text.as_bytes()) {
             // The reader, such as `head`, has exited.
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
@@ -398,17 +415,17 @@ impl Report {
         }
     }
 
-    fn text(&self) -> String {
+    fn to_text(&self) -> String {
         let width = self.figures.iter().map(|figure| figure.label().len()).max().unwrap_or(0);
         let mut text = format!("aep-load {}\n", self.parameters.join(" "));
         for figure in &self.figures {
-            let ((value, unit), range) = (figure.shown(), figure.range());
+            let ((value, unit), range) = (figure.display_value_and_unit(), figure.format_range());
             let range = if range.is_empty() { range } else { format!("({range})") };
             let line = format!("  {:width$}  {value:>14} {unit:5} {range}", figure.label());
             text.push_str(line.trim_end());
             text.push('\n');
         }
-        for note in self.remarks() {
+        for note in self.notes_and_bottleneck() {
             text.push_str(&format!("note: {note}\n"));
         }
         let (word, why) = self.verdict_text();
@@ -417,13 +434,13 @@ impl Report {
     }
 
     /// Returns the notes, and last the bottleneck.
-    fn remarks(&self) -> impl Iterator<Item = String> {
+    fn notes_and_bottleneck(&self) -> impl Iterator<Item = String> {
         let bottleneck = self.bottleneck.iter().map(|(part, why)| format!("the {} was the limit: {why}", part.name()));
         self.notes.iter().cloned().chain(bottleneck)
     }
 
-    fn json(&self) -> Value {
-        let figures: Map<String, Value> = self.figures.iter().flat_map(Figure::members).collect();
+    fn to_json(&self) -> Value {
+        let figures: Map<String, Value> = self.figures.iter().flat_map(Figure::json_members).collect();
         json!({
             "scenario": self.scenario,
             "arguments": self.parameters,
@@ -434,10 +451,10 @@ impl Report {
             "faults": self.faults,
             "incomplete": self.incomplete,
             "figures": figures,
-            "notes": self.remarks().collect::<Vec<_>>(),
+            "notes": self.notes_and_bottleneck().collect::<Vec<_>>(),
             "too_slow": self.misses,
             "bottleneck": self.bottleneck.as_ref().map(|(part, _)| part),
-            "seconds": self.seconds(),
+            "seconds": self.per_second_stats(),
             "steps": self.steps.as_ref().map(|search| &search.steps),
         })
     }
@@ -454,24 +471,24 @@ mod tests {
     #[test]
     fn text_json_and_html_reports_agree() {
         let mut report = Report::new("fanout");
-        report.tally(&Tally { delivered: 9, lost: 1, ..Tally::default() }, 10);
+        report.add_delivery_counts(&DeliveryCounts { delivered: 9, lost: 1, ..DeliveryCounts::default() }, 10);
         let mut latency = Latencies::new();
         (0..90).for_each(|_| latency.record(0, 50_000));
-        let send_delay = crate::load::span::nanoseconds();
-        report.latency(&latency, &send_delay);
-        let slice = |at, sent| Slice { at, seconds: 0.5, sent, delivered: 45, ..Slice::default() };
-        report.span(Span {
+        let send_delay = crate::load::phase_stats::nanosecond_histogram();
+        report.add_latency(&latency, &send_delay);
+        let slice = |at, sent| IntervalStats { at, seconds: 0.5, sent, delivered: 45, ..IntervalStats::default() };
+        report.add_phase_stats(PhaseStats {
             seconds: 1.0,
             sent: 10,
             delivered: 9,
             timeline: vec![slice(0.5, 4), slice(1.0, 6)],
-            ..Span::default()
+            ..PhaseStats::default()
         });
         assert!(!report.sound);
-        assert!(report.text().ends_with("FAILED: 1 lost\n"));
-        let json = report.json();
+        assert!(report.to_text().ends_with("FAILED: 1 lost\n"));
+        let json = report.to_json();
         assert_eq!((&json["sound"], &json["figures"]["lost"]), (&json!(false), &json!(1)));
-        let page = report.page();
+        let page = report.to_html();
         assert!(page.starts_with("<!doctype html>"));
         assert_eq!(page.matches("<svg").count(), 2);
         assert!(page.contains("<strong>FAILED</strong> <span>1 lost</span>"), "{page}");
@@ -486,46 +503,46 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_report_says_so_everywhere_and_calls_nothing_lost() {
+    fn an_incomplete_report_is_marked_in_every_format_and_reports_no_loss() {
         let mut report = Report::new("fanout");
         report.incomplete = Some("interrupted".into());
-        report.tally(&Tally { delivered: 9, lost: 1, ..Tally::default() }, 10);
+        report.add_delivery_counts(&DeliveryCounts { delivered: 9, lost: 1, ..DeliveryCounts::default() }, 10);
         assert_eq!(report.verdict(), Verdict::Incomplete("interrupted".into()));
-        assert!(report.text().contains("INCOMPLETE: interrupted"), "{}", report.text());
-        assert!(report.page().contains("<strong>INCOMPLETE</strong> <span>interrupted"));
-        let json = report.json();
+        assert!(report.to_text().contains("INCOMPLETE: interrupted"), "{}", report.to_text());
+        assert!(report.to_html().contains("<strong>INCOMPLETE</strong> <span>interrupted"));
+        let json = report.to_json();
         assert_eq!((&json["sound"], &json["incomplete"]), (&Value::Null, &json!("interrupted")));
         assert_eq!((&json["figures"]["undelivered"], &json["figures"]["lost"]), (&json!(1), &Value::Null));
-        report.tally(&Tally { duplicated: 1, ..Tally::default() }, 10);
-        assert_eq!(report.json()["sound"], false);
+        report.add_delivery_counts(&DeliveryCounts { duplicated: 1, ..DeliveryCounts::default() }, 10);
+        assert_eq!(report.to_json()["sound"], false);
     }
 
     #[test]
-    fn a_page_has_four_tiles_whatever_was_measured() {
+    fn the_html_report_always_has_four_headline_tiles() {
         let mut report = Report::new("ingest");
         for (figure, text) in [(None, "requires --pid"), (Some("server_cpu_share"), "nothing was delivered")] {
-            figure.into_iter().for_each(|figure| report.figure(figure, 0.5));
-            let page = report.page();
+            figure.into_iter().for_each(|figure| report.add_figure(figure, 0.5));
+            let page = report.to_html();
             assert_eq!(page.matches("<dt>").count(), 4);
             assert!(page.contains(text), "{page}");
         }
-        report.figure("memory_per_connection_bytes", 2048.0);
-        assert!(report.page().contains("<dt>Memory per connection</dt><dd>2<small> KiB</small></dd>"));
+        report.add_figure("memory_per_connection_bytes", 2048.0);
+        assert!(report.to_html().contains("<dt>Memory per connection</dt><dd>2<small> KiB</small></dd>"));
     }
 
     #[test]
-    fn a_ratio_states_its_spread_or_why_there_is_none() {
+    fn a_ratio_states_its_range_or_why_it_has_none() {
         let mut report = Report::new("slow");
-        report.ratio("p99_with_to_without", [6.0, 5.0], [[4.0, 4.0], [3.0, 2.0]].into_iter());
-        assert!(report.text().contains("1.20 ×     (1.00–1.50)") && report.notes.is_empty(), "{}", report.text());
-        report.ratio("cpu_with_to_without", [6.0, 5.0], std::iter::once([4.0, 4.0]));
+        report.add_ratio("p99_with_to_without", [6.0, 5.0], [[4.0, 4.0], [3.0, 2.0]].into_iter());
+        assert!(report.to_text().contains("1.20 ×     (1.00–1.50)") && report.notes.is_empty(), "{}", report.to_text());
+        report.add_ratio("cpu_with_to_without", [6.0, 5.0], std::iter::once([4.0, 4.0]));
         assert!(report.notes[0].contains("too short"));
     }
 
     #[test]
-    fn only_a_lag_that_matters_is_noted() {
+    fn only_a_significant_send_delay_gets_a_note() {
         let histogram = |nanoseconds| {
-            let mut histogram = crate::load::span::nanoseconds();
+            let mut histogram = crate::load::phase_stats::nanosecond_histogram();
             histogram.record(nanoseconds).unwrap();
             histogram
         };
@@ -533,7 +550,7 @@ mod tests {
             let mut report = Report::new("fanout");
             let mut latencies = Latencies::new();
             latencies.record(0, latency);
-            report.latency(&latencies, &histogram(lag));
+            report.add_latency(&latencies, &histogram(lag));
             assert_eq!(report.notes.len(), notes, "{lag} of {latency}");
         }
     }

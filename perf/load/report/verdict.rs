@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Report;
 use crate::load::schedule::p99;
-use crate::load::units::duration;
+use crate::load::units::format_duration;
 
 /// Without `--p99`, a run has fallen behind if its p99 latency exceeds the round trip by more than this.
 const ACCEPTABLE_DELAY: Duration = Duration::from_millis(100);
@@ -24,11 +24,11 @@ pub(crate) enum Verdict {
 
 impl Report {
     /// Compares the run with its schedule and with the latency limit `p99_max`, and finds its bottleneck.
-    pub(crate) fn judge(&mut self, p99_max: Option<Duration>) {
+    pub(crate) fn evaluate(&mut self, p99_max: Option<Duration>) {
         let measured = self.times.as_ref().map(|times| &times.whole).filter(|whole| !whole.is_empty()).map(p99);
         match (measured, p99_max) {
             (Some(p99), Some(max)) if p99 > max => {
-                self.miss(format!("p99 {} exceeds {}", duration(p99), duration(max)))
+                self.mark_too_slow(format!("p99 {} exceeds {}", format_duration(p99), format_duration(max)))
             }
             (None, Some(_)) if self.verdict() == Verdict::Sound => {
                 self.incomplete = Some("--p99 cannot be checked, because this run measured no latency".into());
@@ -46,12 +46,12 @@ impl Report {
     }
 
     /// Returns how many times more publishers the run may have needed, if it was too slow.
-    pub(crate) fn publishers_factor(&self) -> Option<f64> {
+    pub(crate) fn needed_publishers_factor(&self) -> Option<f64> {
         self.schedule.as_ref().filter(|_| self.verdict() == Verdict::TooSlow)?.publishers_factor
     }
 
     /// Marks the run as too slow, for this reason.
-    pub(crate) fn miss(&mut self, what: String) {
+    pub(crate) fn mark_too_slow(&mut self, what: String) {
         self.misses.push(what);
     }
 
@@ -90,35 +90,35 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::check::Tally;
+    use crate::load::delivery_check::DeliveryCounts;
 
     #[test]
-    fn each_verdict_has_its_word_and_its_reason() {
-        let text = |tally: Tally, incomplete: Option<&str>| {
+    fn each_verdict_has_a_headline_and_an_explanation() {
+        let text = |tally: DeliveryCounts, incomplete: Option<&str>| {
             let mut report = Report::new("fanout");
             report.incomplete = incomplete.map(str::to_owned);
-            report.tally(&tally, tally.delivered + tally.lost);
+            report.add_delivery_counts(&tally, tally.delivered + tally.lost);
             let (word, why) = report.verdict_text();
             format!("{word}: {why}")
         };
-        let seen = Tally { delivered: 9, ..Tally::default() };
+        let seen = DeliveryCounts { delivered: 9, ..DeliveryCounts::default() };
         assert_eq!(text(seen, None), "PASSED: nothing lost, duplicated, out of order or damaged");
-        assert_eq!(text(Tally { lost: 1, damaged: 2, ..seen }, None), "FAILED: 1 lost, 2 damaged");
+        assert_eq!(text(DeliveryCounts { lost: 1, damaged: 2, ..seen }, None), "FAILED: 1 lost, 2 damaged");
         let early = "INCOMPLETE: interrupted; the results cover only part of the run";
-        assert_eq!(text(Tally { lost: 1, ..seen }, Some("interrupted")), early);
-        let both = text(Tally { duplicated: 1, ..seen }, Some("interrupted"));
+        assert_eq!(text(DeliveryCounts { lost: 1, ..seen }, Some("interrupted")), early);
+        let both = text(DeliveryCounts { duplicated: 1, ..seen }, Some("interrupted"));
         assert!(both.starts_with("INCOMPLETE and FAILED: interrupted;") && both.ends_with("1 duplicated"), "{both}");
     }
 
     #[test]
     fn report_without_deliveries_does_not_mention_losses() {
         let mut report = Report::new("idle-match");
-        report.tally(&Tally::default(), 0);
-        for text in [report.text(), report.page(), report.json().to_string()] {
+        report.add_delivery_counts(&DeliveryCounts::default(), 0);
+        for text in [report.to_text(), report.to_html(), report.to_json().to_string()] {
             assert!(!text.contains("lost"), "{text}");
         }
-        assert!(report.text().ends_with("PASSED: all requests succeeded, and there were no deliveries to check\n"));
-        report.tally(&Tally { lost: 3, ..Tally::default() }, 3);
-        assert!(report.text().ends_with("FAILED: 3 lost\n"), "{}", report.text());
+        assert!(report.to_text().ends_with("PASSED: all requests succeeded, and there were no deliveries to check\n"));
+        report.add_delivery_counts(&DeliveryCounts { lost: 3, ..DeliveryCounts::default() }, 3);
+        assert!(report.to_text().ends_with("FAILED: 3 lost\n"), "{}", report.to_text());
     }
 }

@@ -1,63 +1,63 @@
 //! The `idle-match` scenario: compares the cost of publishing without and with many non-matching subscriptions.
 
-use crate::load::arguments::{Common, LoadArgs, Shape};
-use crate::load::check::Follows;
-use crate::load::consumers::Plan;
+use crate::load::arguments::{CommonArgs, FilterAttribute, LoadArgs};
+use crate::load::consumers::ConsumerPlan;
+use crate::load::delivery_check::FollowedSessions;
 use crate::load::failure::Failure;
+use crate::load::harness::Harness;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
-use crate::load::rig::Rig;
 
 pub(super) fn run(
-    common: &Common,
+    common: &CommonArgs,
     load: &LoadArgs,
     subscriptions: u32,
     per_connection: u32,
-    shape: Shape,
+    shape: FilterAttribute,
 ) -> Result<Report, Failure> {
-    let rig = Rig::for_load(common, load, None)?;
+    let rig = Harness::for_load(common, load, None)?;
     if !rig.target.is_relay() {
         return Err(Failure::Usage("the idle-match scenario uses filters, so it requires an AEP relay".into()));
     }
     let mut report = Report::new("idle-match");
-    let mut publishers = rig.publishers(load)?;
-    let pace = Pace::of_load(load);
+    let mut publishers = rig.connect_publishers(load)?;
+    let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
-    let without = rig.publish(&mut publishers, &pace, "without subscriptions")?;
+    let without = rig.measure_publishing(&mut publishers, &pace, "without subscriptions")?;
     report.run = "without subscriptions";
-    report.curve("Response time", &publishers.stats.response_times.whole());
+    report.add_percentile_curve("Response time", &publishers.stats.response_times.merged());
     if rig.has_ended_early() {
-        rig.finish(&mut report);
-        report.figure("events_per_s_without", without.whole().events_per_s());
-        report.baseline(without);
+        rig.mark_report_if_incomplete(&mut report);
+        report.add_figure("events_per_s_without", without.totals().events_per_s());
+        report.add_baseline(without);
         return Ok(report);
     }
     let memory = rig.server_memory();
-    let fleet = rig.open(plans(subscriptions, per_connection, shape))?;
+    let fleet = rig.start_consumers(plan_idle_consumers(subscriptions, per_connection, shape))?;
     let after = rig.server_memory();
-    report.memory(memory, after, subscriptions.div_ceil(per_connection).into());
+    report.add_memory_per_connection(memory, after, subscriptions.div_ceil(per_connection).into());
     if let (Some(before), Some(after)) = (memory, after) {
         let bytes = after.saturating_sub(before) as f64;
-        report.figure("memory_per_subscription_bytes", bytes / f64::from(subscriptions));
+        report.add_figure("memory_per_subscription_bytes", bytes / f64::from(subscriptions));
     }
-    let with = rig.publish(&mut publishers, &pace, "with subscriptions")?;
+    let with = rig.measure_publishing(&mut publishers, &pace, "with subscriptions")?;
     let seen = fleet.finish();
-    rig.finish(&mut report);
-    report.seen(&seen, 0);
-    report.compare_spans(&without, &with);
-    report.baseline(without);
+    rig.mark_report_if_incomplete(&mut report);
+    report.add_consumer_stats(&seen, 0);
+    report.compare_phases(&without, &with);
+    report.add_baseline(without);
     report.run = "with subscriptions";
-    report.span(with);
-    report.times("answer", "Response time", &publishers.stats.response_times);
+    report.add_phase_stats(with);
+    report.add_timings("answer", "Response time", &publishers.stats.response_times);
     rig.report_problems(&mut report);
     Ok(report)
 }
 
-fn plans(subscriptions: u32, per_connection: u32, shape: Shape) -> Vec<Plan> {
-    let filter = |number: u32| format!("{{\"{}\":\"tool.nobody.n{number}\"}}", shape.attribute());
+fn plan_idle_consumers(subscriptions: u32, per_connection: u32, shape: FilterAttribute) -> Vec<ConsumerPlan> {
+    let filter = |number: u32| format!("{{\"{}\":\"tool.nobody.n{number}\"}}", shape.name());
     let plan = |first: u32| {
         let filters = (first..subscriptions.min(first + per_connection)).map(filter).collect();
-        Plan { websocket: true, ..Plan::new(Follows::none(), filters) }
+        ConsumerPlan { websocket: true, ..ConsumerPlan::new(FollowedSessions::none(), filters) }
     };
     (0..subscriptions).step_by(per_connection as usize).map(plan).collect()
 }
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn subscriptions_are_spread_over_connections() {
-        let plans = plans(25, 10, Shape::Agent);
+        let plans = plan_idle_consumers(25, 10, FilterAttribute::Agent);
         let counts: Vec<usize> = plans.iter().map(|plan| plan.filters.len()).collect();
         assert_eq!(counts, [10, 10, 5]);
         assert_eq!(plans[2].filters[4], r#"{"agent":"tool.nobody.n24"}"#);

@@ -1,26 +1,26 @@
 //! The `ingest` scenario: measures publishing without consumers.
 
-use crate::load::arguments::{Common, LoadArgs};
+use crate::load::arguments::{CommonArgs, LoadArgs};
 use crate::load::failure::Failure;
+use crate::load::harness::Harness;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
-use crate::load::rig::Rig;
 
-pub(super) fn run(common: &Common, load: &LoadArgs) -> Result<Report, Failure> {
-    let rig = Rig::for_load(common, load, None)?;
+pub(super) fn run(common: &CommonArgs, load: &LoadArgs) -> Result<Report, Failure> {
+    let rig = Harness::for_load(common, load, None)?;
     let mut report = Report::new("ingest");
-    let mut publishers = rig.publishers(load)?;
-    let pace = Pace::of_load(load);
+    let mut publishers = rig.connect_publishers(load)?;
+    let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
-    let span = rig.publish(&mut publishers, &pace, "publishing")?;
-    rig.finish(&mut report);
-    report.figure("published", span.sent as f64);
-    report.figure("megabytes_per_s", publishers.stats.bytes as f64 / 1e6 / span.seconds);
+    let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
+    rig.mark_report_if_incomplete(&mut report);
+    report.add_figure("published", span.sent as f64);
+    report.add_figure("megabytes_per_s", publishers.stats.bytes as f64 / 1e6 / span.seconds);
     if let Some(cpu) = span.server_cpu.filter(|cpu| !cpu.is_zero()) {
-        report.figure("megabytes_per_server_cpu_s", publishers.stats.bytes as f64 / 1e6 / cpu.as_secs_f64());
+        report.add_figure("megabytes_per_server_cpu_s", publishers.stats.bytes as f64 / 1e6 / cpu.as_secs_f64());
     }
-    report.span(span);
-    report.times("answer", "Response time", &publishers.stats.response_times);
+    report.add_phase_stats(span);
+    report.add_timings("answer", "Response time", &publishers.stats.response_times);
     rig.report_problems(&mut report);
     Ok(report)
 }

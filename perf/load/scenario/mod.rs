@@ -8,11 +8,11 @@ mod idle_match;
 mod ingest;
 mod resume;
 mod sessions;
-mod slow;
+mod slow_consumers;
 
 use std::time::Duration;
 
-use super::arguments::{Command, Common, PaceArgs};
+use super::arguments::{Command, CommonArgs, PaceArgs};
 use super::failure::Failure;
 use super::report::Report;
 
@@ -22,7 +22,7 @@ const SETUP_THREADS_MAX: usize = 32;
 const SPARE_DESCRIPTORS: u64 = 32;
 
 /// Returns the total duration of a scenario's timed phases.
-pub(crate) fn planned(command: &Command) -> Duration {
+pub(crate) fn planned_duration(command: &Command) -> Duration {
     let paced = |pace: &PaceArgs, times: u32| pace.warmup + pace.duration * times;
     match command {
         Command::Capacity { time_limit, .. } => *time_limit,
@@ -37,8 +37,8 @@ pub(crate) fn planned(command: &Command) -> Duration {
 }
 
 /// Runs and judges a scenario, unless it needs more than `descriptors` file descriptors.
-pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Result<Report, Failure> {
-    let needed = connections(command);
+pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> Result<Report, Failure> {
+    let needed = connection_count(command);
     if needed + SPARE_DESCRIPTORS > descriptors {
         return Err(Failure::Usage(format!(
             "{needed} connections do not fit in the limit of {descriptors} file descriptors; raise `ulimit -Hn`"
@@ -58,25 +58,25 @@ pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Resul
         Command::Resume { consumers, load, preload, cut_every } => {
             resume::run(common, consumers, load, *preload, *cut_every)
         }
-        Command::Slow { consumers, load, stalled } => slow::run(common, consumers, load, *stalled),
+        Command::Slow { consumers, load, stalled } => slow_consumers::run(common, consumers, load, *stalled),
         Command::Sessions { sessions, pace } => sessions::run(common, sessions, pace),
         Command::Devices { devices } => devices::run(common, devices),
         Command::IdleMatch { load, subscriptions, per_connection, shape } => {
             idle_match::run(common, load, *subscriptions, *per_connection, *shape)
         }
-        Command::Merge { files } => Report::merged(files),
+        Command::Merge { files } => Report::from_histogram_logs(files),
         Command::Man => Err(Failure::Usage("`man` is not a scenario".into())),
     }?;
-    report.judge(common.p99);
+    report.evaluate(common.p99);
     Ok(report)
 }
 
 /// Returns the number of connections that a scenario opens.
-fn connections(command: &Command) -> u64 {
+fn connection_count(command: &Command) -> u64 {
     match command {
         Command::Capacity { .. } | Command::Merge { .. } | Command::Man => 0,
         Command::Fanout { consumers, load, background } => {
-            [consumers.consumers, load.pace.publishers, background.quiet, background.joining(&load.pace)]
+            [consumers.consumers, load.pace.publishers, background.quiet, background.joining_count(&load.pace)]
                 .map(u64::from)
                 .iter()
                 .sum()
@@ -88,9 +88,9 @@ fn connections(command: &Command) -> u64 {
         Command::Connect { consumers, .. } => consumers.consumers.into(),
         // Each session needs an extra connection for acknowledgements.
         Command::Sessions { sessions, pace } => {
-            sessions.connections() + u64::from(sessions.subscribers.max(1)) + u64::from(pace.publishers)
+            sessions.connection_count() + u64::from(sessions.subscribers.max(1)) + u64::from(pace.publishers)
         }
-        Command::Devices { devices } => devices.connections(),
+        Command::Devices { devices } => devices.connection_count(),
         Command::IdleMatch { load, subscriptions, per_connection, .. } => {
             u64::from(load.pace.publishers) + u64::from(subscriptions.div_ceil(*per_connection))
         }
@@ -98,7 +98,7 @@ fn connections(command: &Command) -> u64 {
 }
 
 /// Calls `act` on every item, in parallel because each request waits for the server's disk.
-fn in_parallel<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -> Result<(), Failure> {
+fn for_each_in_parallel<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -> Result<(), Failure> {
     std::thread::scope(|scope| {
         let shares = all.chunks(all.len().div_ceil(SETUP_THREADS_MAX).max(1));
         let threads: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().try_for_each(&act))).collect();

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use crate::load::arguments::{Common, ConsumerArgs, Kind, LoadArgs};
-use crate::load::consumers::plans;
+use crate::load::arguments::{CommonArgs, ConsumerArgs, LoadArgs, ServerKind};
+use crate::load::consumers::plan_consumers;
 use crate::load::failure::Failure;
+use crate::load::harness::Harness;
+use crate::load::phase_stats::PhaseStats;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
-use crate::load::rig::Rig;
-use crate::load::span::Span;
 
 /// Events per batch while preloading.
 const PRELOAD_BATCH: u32 = 500;
 
 pub(super) fn run(
-    common: &Common,
+    common: &CommonArgs,
     consumers: &ConsumerArgs,
     load: &LoadArgs,
     preload: u64,
@@ -28,8 +28,8 @@ pub(super) fn run(
                 .into(),
         );
     }
-    let rig = Rig::for_load(common, load, Some(consumers))?;
-    let replays = rig.target.kind == Kind::Bare && cut_every == 0;
+    let rig = Harness::for_load(common, load, Some(consumers))?;
+    let replays = rig.target.kind == ServerKind::Bare && cut_every == 0;
     if !rig.target.is_relay() && !replays {
         return usage(
             "the resume scenario requires an AEP relay; the baseline server (--kind bare) works only \
@@ -47,8 +47,8 @@ pub(super) fn run(
         ));
     }
     let mut report = Report::new("resume");
-    let mut publishers = rig.publishers(load)?;
-    let pace = Pace::of_load(load);
+    let mut publishers = rig.connect_publishers(load)?;
+    let pace = Pace::from_load_args(load);
     if preload > 0 {
         let all = Pace {
             batch: PRELOAD_BATCH,
@@ -59,39 +59,42 @@ pub(super) fn run(
             events: preload,
             evenly: true,
         };
-        rig.prepare(&mut publishers, &all, "preloading")?;
+        rig.publish_unmeasured(&mut publishers, &all, "preloading")?;
     }
-    let mut plans = plans(consumers, &rig.shared);
+    let mut plans = plan_consumers(consumers, &rig.shared);
     for plan in &mut plans {
         plan.from_beginning = preload > 0;
         plan.cut_every = (cut_every > 0).then_some(cut_every);
     }
     let memory = rig.server_memory();
-    let (fleet, replay) =
-        if preload > 0 { rig.measured_opening(plans, None, true)? } else { (rig.open(plans)?, Span::default()) };
-    report.memory(memory, rig.server_memory(), consumers.consumers.into());
+    let (fleet, replay) = if preload > 0 {
+        rig.measure_consumer_startup(plans, None, true)?
+    } else {
+        (rig.start_consumers(plans)?, PhaseStats::default())
+    };
+    report.add_memory_per_connection(memory, rig.server_memory(), consumers.consumers.into());
     if preload > 0 {
-        report.figure("replayed", replay.delivered as f64);
-        report.figure("replayed_per_s", replay.delivered as f64 / replay.seconds);
+        report.add_figure("replayed", replay.delivered as f64);
+        report.add_figure("replayed_per_s", replay.delivered as f64 / replay.seconds);
         if let Some(cpu) = replay.server_cpu {
-            report.figure("server_cpu_us_per_replayed", cpu.as_secs_f64() * 1e6 / replay.delivered as f64);
+            report.add_figure("server_cpu_us_per_replayed", cpu.as_secs_f64() * 1e6 / replay.delivered as f64);
         }
     }
     let live = cut_every > 0 && !rig.has_ended_early();
     let mut span = replay;
     if live {
         rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
-        span = rig.publish(&mut publishers, &pace, "publishing")?;
+        span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
     }
     let seen = fleet.finish();
-    rig.finish(&mut report);
-    report.figure("published", rig.shared.published().iter().sum::<u64>() as f64);
-    report.seen(&seen, rig.expected(&seen));
-    report.span(span);
-    report.percentiles("opening", &seen.opening.whole());
+    rig.mark_report_if_incomplete(&mut report);
+    report.add_figure("published", rig.shared.published_counts().iter().sum::<u64>() as f64);
+    report.add_consumer_stats(&seen, rig.expected_deliveries(&seen));
+    report.add_phase_stats(span);
+    report.add_percentiles("opening", &seen.opening.merged());
     if live {
         // These latencies include the time that a consumer was disconnected.
-        report.delivery_latency(&seen.latency, &publishers.stats);
+        report.add_delivery_latency(&seen.latency, &publishers.stats);
     }
     rig.report_problems(&mut report);
     Ok(report)

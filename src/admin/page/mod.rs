@@ -33,7 +33,7 @@ static TAG: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Returns a file, or 304 if the browser's copy is current.
-pub(super) fn answer(file: PageFile, head: &RequestHead<'_>) -> Response {
+pub(super) fn file_response(file: PageFile, head: &RequestHead<'_>) -> Response {
     let (kind, text) = match file {
         PageFile::Html => ("text/html; charset=utf-8", MARKUP),
         PageFile::Css => ("text/css; charset=utf-8", STYLE),

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use crate::base::footprint;
 use crate::relay::event::{Capture, Event, Severity};
 use crate::relay::filter::Filter;
-use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
+use crate::relay::filter::group_match::{GroupMatch, KnownAttributes};
 
 /// With more agents than this, a filter on `agent` must read the session.
 const AGENTS_MAX: usize = 4;
@@ -32,7 +32,7 @@ impl Default for AttributeSummary {
 }
 
 /// Returns the byte and the mask of each of a text's bits in the Bloom filter.
-fn bits(text: &str) -> [(usize, u8); 4] {
+fn bloom_bits(text: &str) -> [(usize, u8); 4] {
     crc32fast::hash(text.as_bytes()).to_le_bytes().map(|bit| (usize::from(bit / 8), 1 << (bit % 8)))
 }
 
@@ -41,7 +41,7 @@ fn first_segment(kind: &str) -> &str {
 }
 
 /// Returns which events of several groups match, given the result for each group.
-fn union(mut groups: impl Iterator<Item = GroupMatch>) -> GroupMatch {
+fn union_of_matches(mut groups: impl Iterator<Item = GroupMatch>) -> GroupMatch {
     match groups.next().unwrap_or(GroupMatch::None) {
         first if first != GroupMatch::Unknown && groups.all(|other| other == first) => first,
         _ => GroupMatch::Unknown,
@@ -50,7 +50,7 @@ fn union(mut groups: impl Iterator<Item = GroupMatch>) -> GroupMatch {
 
 impl AttributeSummary {
     pub(super) fn add(&mut self, event: &Event<'_>) {
-        for (byte, mask) in [event.kind(), first_segment(event.kind())].into_iter().flat_map(bits) {
+        for (byte, mask) in [event.kind(), first_segment(event.kind())].into_iter().flat_map(bloom_bits) {
             self.kinds[byte] |= mask;
         }
         self.add_agent(event.agent());
@@ -80,7 +80,7 @@ impl AttributeSummary {
             return GroupMatch::None;
         }
         let severities = (0..).zip(self.latest_ms).filter(|(_, latest_ms)| *latest_ms != NEVER);
-        union(severities.map(|(severity, latest_ms)| {
+        union_of_matches(severities.map(|(severity, latest_ms)| {
             if latest_ms < *times.start() {
                 return GroupMatch::None;
             }
@@ -98,11 +98,11 @@ impl AttributeSummary {
             let agents = self.agents.iter().map(|agent| Some(&**agent)).chain(others);
             agents.map(move |agent| KnownAttributes { session, kind: None, agent, levels: Some((severity, capture)) })
         });
-        union(groups.map(|known| filter.matches_group(known)))
+        union_of_matches(groups.map(|known| filter.matches_group(known)))
     }
 
     fn may_have_type(&self, filter: &Filter) -> bool {
-        let may_have = |text| bits(text).iter().all(|(byte, mask)| self.kinds[*byte] & mask != 0);
+        let may_have = |text| bloom_bits(text).iter().all(|(byte, mask)| self.kinds[*byte] & mask != 0);
         filter.kinds().is_none_or(|kinds| {
             kinds.exact().iter().any(|kind| may_have(kind))
                 || kinds.prefixes().iter().any(|prefix| may_have(first_segment(prefix)))
@@ -110,6 +110,6 @@ impl AttributeSummary {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.agents.iter().map(|agent| footprint::text(agent.len())).sum()
+        self.agents.iter().map(|agent| footprint::arc_str_bytes(agent.len())).sum()
     }
 }

@@ -38,12 +38,12 @@ impl ChunkCache {
     }
 
     /// Drops what the stream no longer has.
-    pub(super) fn follow(&mut self, catalog: &StreamCatalog) {
+    pub(super) fn drop_stale(&mut self, catalog: &StreamCatalog) {
         if std::mem::replace(&mut self.version, catalog.version()) != self.version {
             self.chunks.clear();
             self.bytes = 0;
         }
-        if std::mem::replace(&mut self.floor, catalog.floor()) != self.floor {
+        if std::mem::replace(&mut self.floor, catalog.expired_until()) != self.floor {
             for (_, cached) in self.chunks.iter_mut().filter(|((_, after), _)| *after < self.floor) {
                 cached.chunk.events.retain(|event| event.key.arrival() > self.floor);
             }
@@ -64,7 +64,7 @@ impl ChunkCache {
     }
 
     /// Returns the part with this key, if it reaches the arrival number `until`.
-    pub(super) fn part(&self, key: &ChunkKey, until: u64) -> Option<&CachedChunk> {
+    pub(super) fn find_part(&self, key: &ChunkKey, until: u64) -> Option<&CachedChunk> {
         self.chunks
             .get(key)
             .filter(|cached| cached.chunk.until >= until)
@@ -72,7 +72,7 @@ impl ChunkCache {
     }
 
     /// Returns a window that continues at the key's arrival number. Otherwise returns where the next window begins.
-    pub(super) fn window(&self, key: &ChunkKey) -> Result<&CachedChunk, Option<u64>> {
+    pub(super) fn find_window(&self, key: &ChunkKey) -> Result<&CachedChunk, Option<u64>> {
         let earlier = self.chunks.range(..=key).next_back();
         if let Some((_, cached)) = earlier.filter(|((kind, _), cached)| *kind == key.0 && cached.chunk.until > key.1) {
             cached.used.set(Instant::now());
@@ -84,7 +84,7 @@ impl ChunkCache {
 
     /// Evicts chunks until the cache is within its limit. Returns whether it is. One step of a read can need two
     /// chunks, so `keeps_latest` spares the one that was used last, whatever its size.
-    pub(super) fn make_room(&mut self, keeps_latest: bool) -> bool {
+    pub(super) fn evict_to_limit(&mut self, keeps_latest: bool) -> bool {
         let now = Instant::now();
         if self.bytes <= self.bytes_max && now - self.swept < CACHE_TIME {
             return true;

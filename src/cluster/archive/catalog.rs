@@ -8,12 +8,12 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use super::chunk::StreamChunk;
+use super::dropped_sessions::DroppedSessions;
 use super::session::CatalogSession;
-use super::unlisted::UnlistedSessions;
 use crate::cluster::nats::StoredRecord;
-use crate::cluster::record::{first_arrival, index_of};
+use crate::cluster::record::{feed_index_of, first_arrival};
 use crate::relay::event::Event;
-use crate::relay::replay::store::LossHorizon;
+use crate::relay::replay::store::LossWatermarks;
 
 /// A session begins a new part after this many bytes of events.
 const PART_BYTES_MAX: usize = 1 << 20;
@@ -28,7 +28,7 @@ pub(in crate::cluster) struct StreamNumbering(pub u64);
 
 impl StreamNumbering {
     pub(super) fn sequence_of(self, arrival: u64) -> u64 {
-        index_of(arrival).saturating_sub(self.0)
+        feed_index_of(arrival).saturating_sub(self.0)
     }
 
     /// Returns whether an arrival number belongs to an earlier numbering.
@@ -37,7 +37,7 @@ impl StreamNumbering {
     }
 
     /// Returns an arrival number between the record with this sequence number and the record before it.
-    pub(super) fn before(self, sequence: u64) -> u64 {
+    pub(super) fn arrival_before(self, sequence: u64) -> u64 {
         first_arrival(self.0 + sequence) - 1
     }
 }
@@ -73,7 +73,7 @@ pub(in crate::cluster) struct StreamCatalog {
     unverified: BTreeSet<u32>,
     /// The sequence numbers of the records that a relay's retry has stored again.
     repeats: BTreeSet<u64>,
-    unlisted: UnlistedSessions,
+    unlisted: DroppedSessions,
     /// The sums of [`CatalogSession::bytes`], and their common limit.
     entry_bytes: usize,
     end_bytes: usize,
@@ -89,7 +89,7 @@ impl StreamCatalog {
 
     /// Empties the catalog for a stream whose oldest record has the sequence number `first`.
     pub(in crate::cluster) fn restart(&mut self, numbering: StreamNumbering, first: u64) {
-        let until = numbering.before(first);
+        let until = numbering.arrival_before(first);
         *self = Self { numbering, version: self.version + 1, until, ..Self::new(self.bytes_max) };
         self.expire_before(first);
         self.unread = self.floor;
@@ -97,13 +97,13 @@ impl StreamCatalog {
 
     /// Records that the feed begins again at this sequence number, after a gap.
     pub(in crate::cluster) fn on_gap(&mut self, sequence: u64) {
-        self.gap = self.numbering.before(sequence);
+        self.gap = self.numbering.arrival_before(sequence);
         self.version += 1;
     }
 
     /// Records that indexing has found a record missing before this sequence number.
-    pub(in crate::cluster) fn on_hole(&mut self, sequence: u64) {
-        self.hole = self.numbering.before(sequence);
+    pub(in crate::cluster) fn on_missing_record(&mut self, sequence: u64) {
+        self.hole = self.numbering.arrival_before(sequence);
     }
 
     /// Records that the stream has been read up to this record.
@@ -111,7 +111,7 @@ impl StreamCatalog {
         let sequence = record.sequence;
         self.records += 1;
         self.record_bytes += record.payload.len() as u64;
-        self.until = self.numbering.before(sequence + 1) - 1;
+        self.until = self.numbering.arrival_before(sequence + 1) - 1;
         if is_repeat && self.repeats.insert(sequence) && self.repeats.len() > REPEATS_MAX {
             self.repeats.pop_first();
         }
@@ -178,10 +178,10 @@ impl StreamCatalog {
         while self.entry_bytes > self.bytes_max / 5 * 4
             && let Some(oldest) = self.by_rank.values().next().copied().and_then(|slot| self.remove(slot))
         {
-            let had_unlisted = self.has_unlisted();
+            let had_unlisted = self.has_dropped_sessions();
             self.dropped = self.dropped.max(oldest.last_arrival());
             self.unlisted.add(&oldest, self.floor, self.bytes_max / 32);
-            if self.has_unlisted() && !had_unlisted {
+            if self.has_dropped_sessions() && !had_unlisted {
                 tracing::warn!(
                     sessions = self.by_name.len(),
                     "the NATS stream has more sessions than this relay can index, so /history leaves out \
@@ -193,16 +193,16 @@ impl StreamCatalog {
             && let Some((&rank, &slot)) = self.by_rank.range(self.stripped..).next()
         {
             self.stripped = rank + 1;
-            self.update(slot, CatalogSession::drop_ends);
+            self.update(slot, CatalogSession::drop_boundary_events);
         }
     }
 
     /// Applies a part of a session that was loaded from the arrival number `after` on.
-    pub(super) fn verify(&mut self, name: &str, after: u64, chunk: &StreamChunk) {
+    pub(super) fn verify_session_part(&mut self, name: &str, after: u64, chunk: &StreamChunk) {
         let Some(&slot) = self.by_name.get(name) else { return };
         let floor = self.floor;
         let is_done = self.update(slot, |session| {
-            session.verify(after, floor, chunk);
+            session.verify_duplicates(after, floor, chunk);
             session.is_verified()
         });
         if is_done == Some(true) {
@@ -213,18 +213,23 @@ impl StreamCatalog {
     /// Records that NATS has discarded the records before the sequence number `first`.
     pub(super) fn expire_before(&mut self, first: u64) {
         if first > 1 {
-            self.floor = self.floor.max((self.numbering.before(first) - 1).min(self.until));
+            self.floor = self.floor.max((self.numbering.arrival_before(first) - 1).min(self.until));
         }
     }
 
     /// Returns whether NATS may still have an event that a cursor's entry has passed.
-    pub(super) fn retains_before(&self, entry: u64) -> bool {
-        index_of(entry.saturating_sub(1)) > self.numbering.sequence_of(self.floor)
+    pub(super) fn may_retain_before(&self, entry: u64) -> bool {
+        feed_index_of(entry.saturating_sub(1)) > self.numbering.sequence_of(self.floor)
     }
 
-    pub(super) fn horizon(&self) -> LossHorizon {
+    pub(super) fn loss_horizon(&self) -> LossWatermarks {
         let forgotten = self.unread.max(self.dropped.min(self.floor));
-        LossHorizon { removed: self.floor, forgotten, unattributed: self.gap.max(self.hole), ..LossHorizon::default() }
+        LossWatermarks {
+            removed: self.floor,
+            forgotten,
+            unattributed: self.gap.max(self.hole),
+            ..LossWatermarks::default()
+        }
     }
 
     pub(super) fn session(&self, name: &str) -> Option<&CatalogSession> {
@@ -232,21 +237,21 @@ impl StreamCatalog {
     }
 
     /// Returns a session's entry if that describes all of its events in the stream.
-    pub(super) fn indexed(&self, name: &str) -> Option<&CatalogSession> {
+    pub(super) fn fully_indexed_session(&self, name: &str) -> Option<&CatalogSession> {
         self.session(name).filter(|session| {
             let is_after_gap = session.known_since().max(self.floor + 1) >= self.gap;
-            session.is_whole() && is_after_gap
+            session.is_fully_indexed() && is_after_gap
         })
     }
 
     /// Returns an arrival number after which every event is known to be new and in order.
-    pub(in crate::cluster) fn disordered(&self) -> u64 {
-        if self.has_unlisted() { u64::MAX } else { self.disordered }
+    pub(in crate::cluster) fn ordered_after(&self) -> u64 {
+        if self.has_dropped_sessions() { u64::MAX } else { self.disordered }
     }
 
     /// Returns about how many bytes the records between two arrival numbers have.
     pub(super) fn estimate_bytes(&self, after: u64, until: u64) -> u64 {
-        index_of(until.saturating_sub(after)) * self.mean_record_bytes()
+        feed_index_of(until.saturating_sub(after)) * self.mean_record_bytes()
     }
 
     pub(super) fn mean_record_bytes(&self) -> u64 {
@@ -254,14 +259,14 @@ impl StreamCatalog {
     }
 
     /// Returns the sessions in a range of ranks, with their slots.
-    pub(super) fn ranked(
+    pub(super) fn sessions_by_rank(
         &self,
         ranks: impl RangeBounds<u64>,
     ) -> impl DoubleEndedIterator<Item = (u32, &CatalogSession)> {
         self.by_rank.range(ranks).filter_map(|(_, slot)| Some((*slot, self.slots[*slot as usize].as_deref()?)))
     }
 
-    pub(super) fn unverified(&self) -> impl Iterator<Item = &CatalogSession> {
+    pub(super) fn unverified_sessions(&self) -> impl Iterator<Item = &CatalogSession> {
         self.unverified.iter().filter_map(|slot| self.slots[*slot as usize].as_deref())
     }
 
@@ -270,7 +275,7 @@ impl StreamCatalog {
     }
 
     /// Returns whether the stream still has sessions that the catalog has dropped.
-    pub(super) fn has_unlisted(&self) -> bool {
+    pub(super) fn has_dropped_sessions(&self) -> bool {
         self.dropped > self.floor
     }
 
@@ -279,7 +284,7 @@ impl StreamCatalog {
         self.unlisted.may_include(name, self.floor)
     }
 
-    pub(super) fn unlisted(&self) -> &UnlistedSessions {
+    pub(super) fn dropped_sessions(&self) -> &DroppedSessions {
         &self.unlisted
     }
 
@@ -291,15 +296,15 @@ impl StreamCatalog {
         self.version
     }
 
-    pub(super) fn until(&self) -> u64 {
+    pub(super) fn read_until(&self) -> u64 {
         self.until
     }
 
-    pub(in crate::cluster) fn floor(&self) -> u64 {
+    pub(in crate::cluster) fn expired_until(&self) -> u64 {
         self.floor
     }
 
-    pub(super) fn gap(&self) -> u64 {
+    pub(super) fn gap_arrival(&self) -> u64 {
         self.gap
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::base::footprint;
-use crate::relay::buffer::{Key, Stored};
+use crate::relay::buffer::{Key, StoredEvent};
 use crate::relay::event::{Outline, Position};
 
 /// The memory that a cached chunk takes in addition to its events.
@@ -40,13 +40,15 @@ pub(super) struct ChunkEvent {
 }
 
 impl ChunkEvent {
-    pub(super) fn stored(&self) -> Stored<'_> {
+    pub(super) fn as_stored(&self) -> StoredEvent<'_> {
         let Self { key, position, outline, .. } = *self;
-        Stored { position, placement: key.placement(), arrival: key.arrival(), outline, raw: &self.raw }
+        StoredEvent { position, placement: key.placement(), arrival: key.arrival(), outline, raw: &self.raw }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        footprint::item::<Self>() + footprint::allocation(self.raw.len()) + footprint::text(self.session.len())
+        footprint::collection_item_bytes::<Self>()
+            + footprint::allocation_bytes(self.raw.len())
+            + footprint::arc_str_bytes(self.session.len())
     }
 }
 
@@ -72,11 +74,11 @@ pub(super) struct StreamChunk {
 
 impl StreamChunk {
     /// Returns whether a part lacks events that have not expired.
-    pub(super) fn is_cut(&self) -> bool {
+    pub(super) fn is_truncated(&self) -> bool {
         self.is_oversized || !self.holes.is_empty()
     }
 
-    pub(super) fn earliest(&self) -> Option<Position> {
+    pub(super) fn earliest_position(&self) -> Option<Position> {
         self.events.iter().find_map(|event| event.position)
     }
 }

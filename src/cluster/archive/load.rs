@@ -30,26 +30,26 @@ pub(super) async fn check_expiry(context: &ClusterContext) -> Result<(), String>
 }
 
 /// Loads the chunk for `request`, or the parts in `batch`. Returns nothing if the catalog has changed meanwhile.
-pub(super) async fn load(
+pub(super) async fn load_chunks(
     context: &ClusterContext,
     request: &ChunkRequest,
     batch: Option<&ChunkRequest>,
 ) -> Result<Vec<(ChunkKey, StreamChunk)>, String> {
     let version = context.catalog().version();
     let mut chunks = match batch {
-        Some(batch) => split_batch(read(context, batch).await?),
+        Some(batch) => split_batch(read_chunk(context, batch).await?),
         None => Vec::new(),
     };
     if chunks.iter().all(|(key, _)| key.0 != request.key.0) {
-        chunks.push((request.key.clone(), read(context, request).await?));
+        chunks.push((request.key.clone(), read_chunk(context, request).await?));
     }
     let mut catalog = context.catalog();
     chunks.retain(|_| catalog.version() == version);
     for (key, chunk) in &mut chunks {
         if let (ChunkKind::Part(name), after) = key {
-            cut_at_losses(chunk, catalog.gap());
+            drop_before_last_loss(chunk, catalog.gap_arrival());
             sort_part(chunk, &catalog, name);
-            catalog.verify(name, *after, chunk);
+            catalog.verify_session_part(name, *after, chunk);
         }
         chunk.duplicates = Vec::new();
     }
@@ -71,7 +71,7 @@ fn split_batch(batch: StreamChunk) -> Vec<(ChunkKey, StreamChunk)> {
     parts.into_iter().map(|(name, part)| ((ChunkKind::Part(name), 0), part)).collect()
 }
 
-async fn read(context: &ClusterContext, request: &ChunkRequest) -> Result<StreamChunk, String> {
+async fn read_chunk(context: &ClusterContext, request: &ChunkRequest) -> Result<StreamChunk, String> {
     let (parser, mut attempts) = (&mut Parser::lenient(context.shared.fingerprinter.clone()), 0);
     let chunk = loop {
         attempts += 1;
@@ -96,7 +96,7 @@ async fn read(context: &ClusterContext, request: &ChunkRequest) -> Result<Stream
 }
 
 /// Drops a part's events before its last loss. A resume from there then gets a notice, as it does after an eviction.
-fn cut_at_losses(chunk: &mut StreamChunk, gap: u64) {
+fn drop_before_last_loss(chunk: &mut StreamChunk, gap: u64) {
     // A relay cannot link to a record that it never read. So up to the feed's gap, positions are checked too.
     let mut uncertain_after: Option<Position> = None;
     for event in &chunk.events {
@@ -108,9 +108,9 @@ fn cut_at_losses(chunk: &mut StreamChunk, gap: u64) {
     }
     chunk.has_uncertain_end = uncertain_after.is_some();
     chunk.events.retain(|event| Some(&event.key.arrival()) > chunk.holes.last());
-    if chunk.is_cut() {
+    if chunk.is_truncated() {
         // A late or repeated event would make the part seem to reach back across the cut.
-        let first = chunk.earliest();
+        let first = chunk.earliest_position();
         chunk
             .events
             .retain(|event| event.position.is_none() || (event.position >= first && event.position > chunk.dropped));
@@ -124,7 +124,7 @@ fn sort_part(chunk: &mut StreamChunk, catalog: &StreamCatalog, name: &str) {
     for event in &mut chunk.events {
         highest = highest.max(event.position);
         let placement =
-            event.position.or_else(|| highest.max(session.and_then(|session| session.highest_before(event))));
+            event.position.or_else(|| highest.max(session.and_then(|session| session.highest_position_before(event))));
         event.key = Key::new(placement, event.key.arrival());
     }
     chunk.events.sort_unstable_by_key(|event| event.key);
@@ -151,7 +151,7 @@ impl<'a> ChunkLoader<'a> {
     fn new(context: &'a ClusterContext, parser: &'a mut Parser, request: &'a ChunkRequest) -> Self {
         let (catalog, is_part) = (context.catalog(), !matches!(request.key.0, ChunkKind::Window(_)));
         let bytes_max = if is_part { catalog.bytes_max() } else { WINDOW_BYTES_MAX.min(catalog.bytes_max() / 4) };
-        let chunk = StreamChunk { until: request.until.unwrap_or(catalog.until()), ..StreamChunk::default() };
+        let chunk = StreamChunk { until: request.until.unwrap_or(catalog.read_until()), ..StreamChunk::default() };
         Self {
             context,
             parser,
@@ -181,12 +181,12 @@ impl<'a> ChunkLoader<'a> {
         }
         // Retention may have overtaken the reader. Only the records that are still stored are certain to be contiguous.
         check_expiry(self.context).await?;
-        let (floor, mut chunk) = (self.context.catalog().floor(), self.chunk);
-        let lost = self.missing.iter().filter(|(sequence, _)| self.numbering.before(*sequence) > floor);
+        let (floor, mut chunk) = (self.context.catalog().expired_until(), self.chunk);
+        let lost = self.missing.iter().filter(|(sequence, _)| self.numbering.arrival_before(*sequence) > floor);
         chunk.holes = lost.map(|(_, before)| chunk.until.min(*before)).collect();
         chunk.holes.sort_unstable();
         // The horizon already tells cursors of the losses that the feed has found.
-        let reported = self.context.catalog().horizon().unattributed;
+        let reported = self.context.catalog().loss_horizon().unattributed;
         chunk.holes.retain(|hole| self.is_part || *hole > reported);
         chunk.events.retain(|event| event.key.arrival() > floor);
         Ok(chunk)
@@ -196,12 +196,12 @@ impl<'a> ChunkLoader<'a> {
     async fn read_batch(&mut self, names: &[Arc<str>]) -> Result<(), String> {
         let with_newest = |name: &Arc<str>| {
             let newest = self.context.catalog().session(name)?.last_arrival();
-            Some((RecordTopic::session(name), Some(self.numbering.sequence_of(newest))))
+            Some((RecordTopic::for_session(name), Some(self.numbering.sequence_of(newest))))
         };
         self.topics = Some(names.iter().filter_map(with_newest).collect());
         self.read_subject(None).await?;
         let topics = self.topics.take().unwrap_or_default();
-        let is_whole = |name: &&Arc<str>| topics.get(&RecordTopic::session(name)) == Some(&None);
+        let is_whole = |name: &&Arc<str>| topics.get(&RecordTopic::for_session(name)) == Some(&None);
         let whole: HashSet<_> = names.iter().filter(is_whole).collect();
         self.chunk.events.retain(|event| whole.contains(&event.session));
         self.missing.clear();
@@ -228,10 +228,10 @@ impl<'a> ChunkLoader<'a> {
         if newest.is_some_and(|newest| newest <= after) {
             return Ok(());
         }
-        let subject = name.map(|name| RecordTopic::session(name).subject(&context.settings.name));
+        let subject = name.map(|name| RecordTopic::for_session(name).subject(&context.settings.name));
         // nats-server 2.9 finds no last record if that record was deleted, even though older ones remain.
         let last = match &subject {
-            Some(subject) => context.stream.last_of(subject).await?.filter(|last| *last >= first),
+            Some(subject) => context.stream.last_sequence_for(subject).await?.filter(|last| *last >= first),
             None => Some(end),
         };
         let mut reader = context.stream.read(first, subject.unwrap_or_default()).await?;
@@ -239,7 +239,7 @@ impl<'a> ChunkLoader<'a> {
         let mut is_done = reader.is_empty() && (last.is_none() || self.has_expired(last).await?);
         while !is_done {
             let stored = reader.next().await?;
-            let (sequence, before) = (stored.sequence, numbering.before(stored.sequence));
+            let (sequence, before) = (stored.sequence, numbering.arrival_before(stored.sequence));
             is_done = sequence >= end || last.map_or(stored.pending == 0, |last| sequence >= last);
             if sequence < next {
                 continue;
@@ -264,7 +264,7 @@ impl<'a> ChunkLoader<'a> {
                 bytes += RECORD_BYTES + self.add_events(&record, sequence, name, &mut events);
             }
             if bytes > self.bytes_max && !self.is_part {
-                self.chunk.until = self.chunk.until.min(numbering.before(next) - 1);
+                self.chunk.until = self.chunk.until.min(numbering.arrival_before(next) - 1);
                 break;
             }
             while let Some(dropped) = events.pop_front_if(|_| bytes > self.bytes_max) {

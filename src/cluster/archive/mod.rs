@@ -8,15 +8,15 @@
 //! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache with the searches, and the chunk being loaded.
 
 mod attributes;
-mod batch;
+mod batch_plan;
 mod cache;
 pub(super) mod catalog;
 mod chunk;
+mod dropped_sessions;
 mod load;
 mod search;
 mod session;
 mod store;
-mod unlisted;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,16 +29,16 @@ use super::ClusterContext;
 use crate::engine::service::CoreId;
 use crate::relay::cursor::GapReason;
 use crate::relay::event::Parser;
-use crate::relay::mail::cluster::{ClusterMail, StreamRead};
+use crate::relay::mail::cluster::{ClusterMail, StreamPageRequest};
 use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::page::{Page, PageItem, PageRequest};
-use crate::relay::mail::progress::{PageSource, ReplayPhase};
+use crate::relay::mail::read_progress::{PageSource, ReplayPhase};
+use crate::relay::mail::replay_page::{Page, PageItem, PageRequest};
 use crate::relay::replay::{ReadOutcome, read_archive};
 use cache::{CACHE_TIME, ChunkCache, PIN_TIME};
 use chunk::ChunkRequest;
 use search::{MISSES_PER_SLICE, SearchTable};
-use store::{StreamNeed, StreamStore};
+use store::{MissReason, StreamStore};
 
 /// The chunks that are loaded for one page. The client must then ask again, so a read ends soon after it has left.
 const LOADS_PER_PAGE: usize = 8;
@@ -46,7 +46,7 @@ const LOADS_PER_PAGE: usize = 8;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A page request, with the owner that passed it on.
-pub(super) type PageJob = (CoreId, StreamRead);
+pub(super) type PageJob = (CoreId, StreamPageRequest);
 
 struct StreamArchive {
     context: Arc<ClusterContext>,
@@ -59,17 +59,17 @@ struct StreamArchive {
 }
 
 /// Answers `jobs` until the channel closes. Each connection has at most one job at a time.
-pub(super) async fn serve(context: Arc<ClusterContext>, jobs: UnboundedReceiver<PageJob>) {
+pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: UnboundedReceiver<PageJob>) {
     let parser = Parser::lenient(context.shared.fingerprinter.clone());
     let bytes_max = context.catalog().bytes_max();
     let search_bytes = bytes_max / 16;
     let (cache, searches) = (ChunkCache::new(bytes_max - search_bytes), SearchTable::new(search_bytes));
     let mut archive = StreamArchive { context, parser, cache, searches, jobs, waiting: VecDeque::new() };
     loop {
-        if archive.cache.make_room(false)
+        if archive.cache.evict_to_limit(false)
             && let Some(job) = archive.waiting.pop_front()
         {
-            if let Err((job, error)) = archive.answer(job).await {
+            if let Err((job, error)) = archive.serve_job(job).await {
                 tracing::warn!(
                     "cannot read history from NATS, so the relay tells resuming consumers to reconnect: {error}"
                 );
@@ -79,13 +79,13 @@ pub(super) async fn serve(context: Arc<ClusterContext>, jobs: UnboundedReceiver<
             }
         } else {
             match timeout(if archive.waiting.is_empty() { CACHE_TIME } else { PIN_TIME }, archive.jobs.recv()).await {
-                Ok(Some(job)) => archive.accept(job),
+                Ok(Some(job)) => archive.accept_job(job),
                 Ok(None) => return,
                 Err(_) => {}
             }
         }
         for _ in 0..archive.jobs.len() {
-            archive.jobs.try_recv().into_iter().for_each(|job| archive.accept(job));
+            archive.jobs.try_recv().into_iter().for_each(|job| archive.accept_job(job));
             tokio::task::yield_now().await;
         }
         tokio::task::yield_now().await;
@@ -93,7 +93,7 @@ pub(super) async fn serve(context: Arc<ClusterContext>, jobs: UnboundedReceiver<
 }
 
 /// Keeps the catalog informed of the records that NATS discards.
-pub(super) async fn follow_expiry(context: Arc<ClusterContext>) {
+pub(super) async fn track_expiry(context: Arc<ClusterContext>) {
     loop {
         sleep(EXPIRY_INTERVAL).await;
         if context.stream.is_connected() {
@@ -104,11 +104,11 @@ pub(super) async fn follow_expiry(context: Arc<ClusterContext>) {
 
 impl StreamArchive {
     /// Answers a job, and loads the chunks that it needs.
-    async fn answer(&mut self, mut job: PageJob) -> Result<(), (PageJob, String)> {
+    async fn serve_job(&mut self, mut job: PageJob) -> Result<(), (PageJob, String)> {
         for loads in 0.. {
-            let Some((unfinished, request)) = self.attempt(job) else { return Ok(()) };
+            let Some((unfinished, request)) = self.try_serve_from_cache(job) else { return Ok(()) };
             job = unfinished;
-            if loads == LOADS_PER_PAGE || (loads > 0 && !self.cache.make_room(true)) {
+            if loads == LOADS_PER_PAGE || (loads > 0 && !self.cache.evict_to_limit(true)) {
                 break;
             }
             if self.extend_search(&mut job.1.request).await {
@@ -119,7 +119,7 @@ impl StreamArchive {
                 return Err((job, error));
             }
         }
-        send_unfinished(&self.context, job);
+        send_partial_page(&self.context, job);
         Ok(())
     }
 
@@ -136,7 +136,7 @@ impl StreamArchive {
         let slice = search.next_slice(&context.catalog(), progress.until);
         // After an error, the list goes on with loads, which retry and report their errors.
         let has_grown = match slice {
-            Some(slice) => self.accept_during(search.read(&context, slice)).await.is_ok(),
+            Some(slice) => self.accept_jobs_during(search.read_slice(&context, slice)).await.is_ok(),
             None => false,
         };
         self.searches.put_back(search);
@@ -145,38 +145,38 @@ impl StreamArchive {
 
     fn plan_batch(&self, page: &PageRequest, single: &ChunkRequest) -> Option<ChunkRequest> {
         let catalog = self.context.catalog();
-        batch::plan(&catalog, &self.cache, self.searches.get(&catalog, &page.filter), page, single)
+        batch_plan::plan_batch_load(&catalog, &self.cache, self.searches.get(&catalog, &page.filter), page, single)
     }
 
     /// Loads chunks into the cache.
     async fn load(&mut self, request: &ChunkRequest, batch: Option<&ChunkRequest>) -> Result<(), String> {
         let context = Arc::clone(&self.context);
-        let chunks = self.accept_during(load::load(&context, request, batch)).await?;
+        let chunks = self.accept_jobs_during(load::load_chunks(&context, request, batch)).await?;
         chunks.into_iter().for_each(|(key, chunk)| self.cache.insert(key, chunk));
         Ok(())
     }
 
     /// Waits for a read from NATS, and meanwhile answers the jobs that need none.
-    async fn accept_during<T>(&mut self, reading: impl Future<Output = T>) -> T {
+    async fn accept_jobs_during<T>(&mut self, reading: impl Future<Output = T>) -> T {
         let mut reading = std::pin::pin!(reading);
         loop {
             tokio::select! {
                 result = &mut reading => return result,
-                Some(job) = self.jobs.recv() => self.accept(job),
+                Some(job) = self.jobs.recv() => self.accept_job(job),
             }
         }
     }
 
-    fn accept(&mut self, job: PageJob) {
-        let unfinished = self.attempt(job);
+    fn accept_job(&mut self, job: PageJob) {
+        let unfinished = self.try_serve_from_cache(job);
         self.waiting.extend(unfinished.map(|(job, _)| job));
     }
 
     /// Answers a job without reading from NATS. Otherwise returns it, with the chunk that it needs next.
-    fn attempt(&mut self, (owner, read): PageJob) -> Option<(PageJob, ChunkRequest)> {
+    fn try_serve_from_cache(&mut self, (owner, read): PageJob) -> Option<(PageJob, ChunkRequest)> {
         let (context, reader, cached) = (&self.context, read.reader, read.cached);
         let catalog = context.catalog();
-        self.cache.follow(&catalog);
+        self.cache.drop_stale(&catalog);
         let search = self.searches.get(&catalog, &read.request.filter);
         let store = StreamStore::new(&catalog, &self.cache, search, &read);
         let outcome = if catalog.numbering().is_outdated(read.request.progress.until) {
@@ -188,13 +188,13 @@ impl StreamArchive {
         } else {
             read_archive(&store, &context.shared, owner, &mut self.parser, read.request)
         };
-        match (outcome, store.into_need()) {
+        match (outcome, store.into_miss_reason()) {
             (ReadOutcome::Page(page), _) => context.post(owner, RelayNotice::ArchivePage(reader, page)),
             (ReadOutcome::Reconnect(requester), _) => context.post(reader, RelayNotice::PageFailed(requester)),
-            (ReadOutcome::Missed(request), Some(StreamNeed::Chunk(chunk))) => {
-                return Some(((owner, StreamRead { reader, request, cached }), chunk));
+            (ReadOutcome::Missed(request), Some(MissReason::Chunk(chunk))) => {
+                return Some(((owner, StreamPageRequest { reader, request, cached }), chunk));
             }
-            (ReadOutcome::Missed(mut request), Some(StreamNeed::Memory(source))) => {
+            (ReadOutcome::Missed(mut request), Some(MissReason::Memory(source))) => {
                 request.progress.source = source;
                 context.post(owner, ClusterMail::Returned(reader, Box::new(request)));
             }
@@ -205,7 +205,7 @@ impl StreamArchive {
 }
 
 /// Sends the items that a job has so far.
-fn send_unfinished(context: &ClusterContext, (owner, read): PageJob) {
+fn send_partial_page(context: &ClusterContext, (owner, read): PageJob) {
     let PageRequest { requester, mut progress, memory, .. } = read.request;
     if read.cached.is_some() {
         // The owner must describe its memory again.

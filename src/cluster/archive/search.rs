@@ -39,12 +39,12 @@ pub(super) struct FilterSearch {
 }
 
 impl FilterSearch {
-    fn slot(&self, session: &str) -> usize {
+    fn session_slot(&self, session: &str) -> usize {
         crc32fast::hash(session.as_bytes()) as usize % self.times.len()
     }
 
     /// Returns whether a session certainly has no match within `times`, up to the arrival number `until`.
-    pub(super) fn excludes(
+    pub(super) fn excludes_session(
         &self,
         catalog: &StreamCatalog,
         session: &CatalogSession,
@@ -52,10 +52,10 @@ impl FilterSearch {
         until: u64,
     ) -> bool {
         let numbering = catalog.numbering();
-        let has_beginning = self.after <= numbering.sequence_of(catalog.floor())
-            || (session.is_whole() && self.after < numbering.sequence_of(session.known_since()));
+        let has_beginning = self.after <= numbering.sequence_of(catalog.expired_until())
+            || (session.is_fully_indexed() && self.after < numbering.sequence_of(session.known_since()));
         let has_end = numbering.sequence_of(session.last_arrival().min(until)) <= self.until;
-        let (earliest, latest) = self.times[self.slot(session.name())];
+        let (earliest, latest) = self.times[self.session_slot(session.name())];
         let may_match = earliest.max(*times.start()) <= latest.min(*times.end());
         has_beginning && has_end && !self.has_loss && !may_match
     }
@@ -64,16 +64,20 @@ impl FilterSearch {
     pub(super) fn next_slice(&self, catalog: &StreamCatalog, until: u64) -> Option<RangeInclusive<u64>> {
         let numbering = catalog.numbering();
         let records = (SLICE_BYTES / catalog.mean_record_bytes().max(1)).max(1);
-        let slice = if self.until < numbering.sequence_of(until.min(catalog.until())) {
-            self.until + 1..=numbering.sequence_of(catalog.until()).min(self.until + records)
+        let slice = if self.until < numbering.sequence_of(until.min(catalog.read_until())) {
+            self.until + 1..=numbering.sequence_of(catalog.read_until()).min(self.until + records)
         } else {
-            self.after.saturating_sub(records).max(numbering.sequence_of(catalog.floor())) + 1..=self.after
+            self.after.saturating_sub(records).max(numbering.sequence_of(catalog.expired_until())) + 1..=self.after
         };
         (!slice.is_empty() && !self.has_loss).then_some(slice)
     }
 
     /// Reads the slice that [`FilterSearch::next_slice`] has returned.
-    pub(super) async fn read(&mut self, context: &ClusterContext, slice: RangeInclusive<u64>) -> Result<(), String> {
+    pub(super) async fn read_slice(
+        &mut self,
+        context: &ClusterContext,
+        slice: RangeInclusive<u64>,
+    ) -> Result<(), String> {
         let (first, last) = slice.into_inner();
         let numbering = context.catalog().numbering();
         let mut parser = Parser::lenient(context.shared.fingerprinter.clone());
@@ -82,7 +86,7 @@ impl FilterSearch {
         while next <= last {
             let stored = reader.next().await?;
             if stored.sequence > next {
-                last_missing = numbering.before(stored.sequence - 1);
+                last_missing = numbering.arrival_before(stored.sequence - 1);
             }
             next = next.max(stored.sequence + 1);
             if let Ok(record) = ParsedRecord::parse(&stored.payload) {
@@ -92,7 +96,7 @@ impl FilterSearch {
         }
         reader.close().await;
         check_expiry(context).await?;
-        let horizon = context.catalog().horizon();
+        let horizon = context.catalog().loss_horizon();
         self.has_loss |= last_missing > horizon.removed.max(horizon.unattributed);
         self.after = self.after.min(first - 1);
         self.until = self.until.max(last);
@@ -105,7 +109,7 @@ impl FilterSearch {
             if let Some(event) = line.event(parser).filter(|event| self.filter.matches(event))
                 && let Some(session) = event.session()
             {
-                let (slot, time_ms) = (self.slot(session), event.time_ms());
+                let (slot, time_ms) = (self.session_slot(session), event.time_ms());
                 let (earliest, latest) = self.times[slot];
                 self.times[slot] = (earliest.min(time_ms), latest.max(time_ms));
             }
@@ -132,12 +136,12 @@ impl SearchTable {
     /// Removes and returns a filter's search, or begins one at the end of the stream.
     pub(super) fn take(&mut self, catalog: &StreamCatalog, filter: &Arc<Filter>) -> FilterSearch {
         let (numbering, version) = (catalog.numbering(), catalog.version());
-        let discarded = numbering.sequence_of(catalog.floor());
+        let discarded = numbering.sequence_of(catalog.expired_until());
         self.searches.retain(|search| search.version == version && search.until >= discarded);
         let known = self.searches.iter().position(|search| search.filter == *filter);
         known.and_then(|index| self.searches.remove(index)).unwrap_or_else(|| {
             self.searches.truncate(SEARCHES_MAX - 1);
-            let end = numbering.sequence_of(catalog.until());
+            let end = numbering.sequence_of(catalog.read_until());
             let times = vec![(i64::MAX, i64::MIN); self.slots_per_search].into();
             FilterSearch { filter: Arc::clone(filter), version, after: end, until: end, has_loss: false, times }
         })

@@ -15,9 +15,9 @@ use crate::base::footprint;
 use crate::relay::buffer::{Marks, agent_hash};
 use crate::relay::event::{Event, Position, Scope};
 use crate::relay::filter::Filter;
-use crate::relay::filter::partial::GroupMatch;
-use crate::relay::mail::progress::Asked;
-use crate::relay::replay::store::SessionFacts;
+use crate::relay::filter::group_match::GroupMatch;
+use crate::relay::mail::read_progress::ResumePosition;
+use crate::relay::replay::store::SessionMetadata;
 
 /// An event is compared with this many of its session's latest.
 const RECENT_EVENTS: usize = 32;
@@ -41,7 +41,7 @@ pub(super) struct SessionPart {
 }
 
 impl SessionPart {
-    fn joined(self, later: Self) -> Self {
+    fn merged_with(self, later: Self) -> Self {
         let first = self.unverified.or(later.unverified).map(|(first, _)| first);
         let last = later.unverified.or(self.unverified).map(|(_, last)| last);
         Self { events: self.events + later.events, unverified: first.zip(last), ..self }
@@ -108,17 +108,17 @@ pub(super) struct CatalogSession {
 }
 
 /// Returns a position that no lower one exceeds.
-pub(super) fn preceding(Position { epoch, seq }: Position) -> Option<Position> {
-    seq.checked_sub(1).map(|seq| Position { epoch, seq }).or_else(|| Asked::before_epoch(epoch))
+pub(super) fn preceding_position(Position { epoch, seq }: Position) -> Option<Position> {
+    seq.checked_sub(1).map(|seq| Position { epoch, seq }).or_else(|| ResumePosition::before_epoch(epoch))
 }
 
-fn limit_notes<T>(notes: &mut Vec<T>, count_max: usize) {
+fn trim_oldest_entries<T>(notes: &mut Vec<T>, count_max: usize) {
     if notes.len() > count_max {
         *notes = notes.split_off(notes.len() - count_max / 2);
     }
 }
 
-fn keep_end(end: &mut Vec<u8>, raw: &[u8]) {
+fn store_boundary_event(end: &mut Vec<u8>, raw: &[u8]) {
     end.clear();
     if raw.len() <= END_BYTES_MAX {
         end.extend_from_slice(raw);
@@ -137,16 +137,16 @@ impl CatalogSession {
     pub(super) fn add(&mut self, event: &Event<'_>, arrival: u64, floor: u64, part_bytes: usize) -> bool {
         let is_first = std::mem::replace(&mut self.last, arrival) <= floor;
         if is_first {
-            (self.expired_rank, self.revived) = (self.last_expired(floor), arrival);
+            (self.expired_rank, self.revived) = (self.last_expired_arrival(floor), arrival);
             (self.attributes, self.is_disordered) = (AttributeSummary::default(), false);
             (self.parts, self.last_part_bytes) = (vec![SessionPart::default()], 0);
             self.recent = RecentFingerprints::default();
             self.drop_expired(floor);
-            keep_end(&mut self.ends[0], event.raw());
+            store_boundary_event(&mut self.ends[0], event.raw());
         }
         // A cursor can get an older duplicate again.
-        limit_notes(&mut self.duplicates, part_bytes / size_of::<u64>());
-        limit_notes(&mut self.irregular, NOTED_EVENTS_MAX);
+        trim_oldest_entries(&mut self.duplicates, part_bytes / size_of::<u64>());
+        trim_oldest_entries(&mut self.irregular, NOTED_EVENTS_MAX);
         let (position, fingerprint) = (event.position(), event.fingerprint() as u64);
         let is_copy = self.recent.fingerprints.contains(&fingerprint);
         if is_copy && self.revived > floor {
@@ -156,7 +156,7 @@ impl CatalogSession {
         let is_late = position.is_some() && position <= self.highest;
         // A copy counts as new if the original has expired.
         let is_unverified = is_copy || (is_late && position <= self.recent.overwritten);
-        self.note_if_irregular(position, arrival);
+        self.record_if_irregular(position, arrival);
         if is_late {
             self.join_parts_above(position);
         } else if position.is_some() && self.last_part_bytes >= part_bytes {
@@ -172,7 +172,7 @@ impl CatalogSession {
         if !is_unverified {
             self.rank = arrival;
             self.is_disordered |= is_late;
-            self.update_ends(event, is_late && !is_first);
+            self.update_boundary_events(event, is_late && !is_first);
         }
         self.lowest = self.lowest.into_iter().chain(position).min();
         self.highest = self.highest.max(position);
@@ -181,21 +181,21 @@ impl CatalogSession {
         !is_late && !is_copy
     }
 
-    fn update_ends(&mut self, event: &Event<'_>, is_late: bool) {
+    fn update_boundary_events(&mut self, event: &Event<'_>, is_late: bool) {
         if !is_late || event.position() == self.highest {
-            keep_end(&mut self.ends[1], event.raw());
+            store_boundary_event(&mut self.ends[1], event.raw());
         } else if self.expired_rank > 0 {
             // The lowest and the highest position may have expired.
-            self.drop_ends();
+            self.drop_boundary_events();
         } else if event.position() < self.lowest {
             self.ends[0].clear();
         }
     }
 
-    fn note_if_irregular(&mut self, position: Option<Position>, arrival: u64) {
+    fn record_if_irregular(&mut self, position: Option<Position>, arrival: u64) {
         let (highest_before, is_sequenced) = (self.highest, position.is_some());
         let is_irregular = match position.filter(|_| position > highest_before) {
-            Some(position) => preceding(position) != highest_before && self.irregular.len() < NOTED_JUMPS_MAX,
+            Some(position) => preceding_position(position) != highest_before && self.irregular.len() < NOTED_JUMPS_MAX,
             None => self
                 .irregular
                 .last()
@@ -208,7 +208,7 @@ impl CatalogSession {
 
     fn extend_last_part(&mut self, later: SessionPart) {
         let last = self.parts.pop().unwrap_or_default();
-        self.parts.push(last.joined(later));
+        self.parts.push(last.merged_with(later));
     }
 
     fn join_parts_above(&mut self, position: Option<Position>) {
@@ -229,7 +229,7 @@ impl CatalogSession {
     }
 
     /// Learns from a part that was loaded from the arrival number `after` on which events are duplicates.
-    pub(super) fn verify(&mut self, after: u64, floor: u64, chunk: &StreamChunk) {
+    pub(super) fn verify_duplicates(&mut self, after: u64, floor: u64, chunk: &StreamChunk) {
         for part in self.parts.iter_mut().filter(|part| part.after >= after) {
             let Some((first, last)) = part.unverified.filter(|(first, _)| *first <= chunk.until) else { continue };
             if first <= floor {
@@ -256,12 +256,12 @@ impl CatalogSession {
     }
 
     /// Returns a bound on the arrival numbers of the expired events. An unverified event counts, because it may be new.
-    fn last_expired(&self, floor: u64) -> u64 {
+    fn last_expired_arrival(&self, floor: u64) -> u64 {
         let unverified = self.parts.iter().filter_map(|part| part.unverified).filter(|(first, _)| *first <= floor);
         unverified.map(|(_, last)| last).fold(self.rank.max(self.last_unverified_expired), u64::max).min(floor)
     }
 
-    pub(super) fn drop_ends(&mut self) {
+    pub(super) fn drop_boundary_events(&mut self) {
         self.ends = Default::default();
     }
 
@@ -273,7 +273,7 @@ impl CatalogSession {
         &self.attributes
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_fully_indexed(&self) -> bool {
         self.is_whole
     }
 
@@ -290,9 +290,9 @@ impl CatalogSession {
     }
 
     /// Returns about how much memory the session takes once it is loaded, if it has only one part.
-    pub(super) fn undivided_bytes(&self) -> Option<usize> {
+    pub(super) fn single_part_bytes(&self) -> Option<usize> {
         let [part] = self.parts[..] else { return None };
-        let overhead = footprint::item::<ChunkEvent>() + footprint::text(self.name.len());
+        let overhead = footprint::collection_item_bytes::<ChunkEvent>() + footprint::arc_str_bytes(self.name.len());
         self.last_part_bytes.checked_add(CHUNK_BYTES + part.events as usize * overhead)
     }
 
@@ -311,7 +311,7 @@ impl CatalogSession {
     }
 
     /// Returns whether no event was late or a duplicate.
-    pub(super) fn is_regular(&self) -> bool {
+    pub(super) fn has_no_late_or_duplicate_events(&self) -> bool {
         !self.is_disordered && self.duplicates.is_empty() && self.is_verified()
     }
 
@@ -319,34 +319,35 @@ impl CatalogSession {
         self.duplicates.binary_search(&arrival).is_ok()
     }
 
-    pub(super) fn ends(&self) -> &[Vec<u8>; 2] {
+    pub(super) fn boundary_events(&self) -> &[Vec<u8>; 2] {
         &self.ends
     }
 
     /// Returns the session's highest position before an event, or a bound on it.
-    pub(super) fn highest_before(&self, event: &ChunkEvent) -> Option<Position> {
+    pub(super) fn highest_position_before(&self, event: &ChunkEvent) -> Option<Position> {
         let arrival = event.key.arrival();
         let noted = self.irregular[..self.irregular.partition_point(|noted| noted.arrival <= arrival)].last();
-        let implied = event.position.filter(|_| noted.is_none_or(|noted| noted.arrival < arrival)).and_then(preceding);
+        let implied =
+            event.position.filter(|_| noted.is_none_or(|noted| noted.arrival < arrival)).and_then(preceding_position);
         implied.max(noted.and_then(|noted| noted.highest_before))
     }
 
     /// Returns the session's facts. They are exact if the first retained part is given, or if no event has expired.
-    pub(super) fn facts(&self, floor: u64, first_part: Option<&StreamChunk>) -> SessionFacts {
-        let lost = if self.is_trimmed(floor) { self.last_expired(floor) } else { self.expired_rank };
+    pub(super) fn facts(&self, floor: u64, first_part: Option<&StreamChunk>) -> SessionMetadata {
+        let lost = if self.is_trimmed(floor) { self.last_expired_arrival(floor) } else { self.expired_rank };
         let removed = (lost > 0).then(|| {
             let oldest = first_part.and_then(|part| part.events.iter().min_by_key(|event| event.key.arrival()));
-            let highest = oldest.map_or(self.highest, |oldest| self.highest_before(oldest));
+            let highest = oldest.map_or(self.highest, |oldest| self.highest_position_before(oldest));
             let mut expired = self.irregular.iter().take_while(|event| event.arrival <= floor);
             (highest, expired.all(|event| event.is_sequenced || event.highest_before < highest))
         });
-        let marks = Marks::of_archive(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost);
+        let marks = Marks::from_archive(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost);
         let earliest = match first_part {
-            Some(part) => part.earliest().or(marks.earliest_to_come()),
-            None if self.last <= floor => marks.earliest_to_come(),
+            Some(part) => part.earliest_position().or(marks.next_expected_position()),
+            None if self.last <= floor => marks.next_expected_position(),
             None => self.lowest.filter(|_| lost == 0),
         };
-        SessionFacts { marks, earliest, known_since: self.known_since, rank: self.rank, has_uncertain_end: false }
+        SessionMetadata { marks, earliest, known_since: self.known_since, rank: self.rank, has_uncertain_end: false }
     }
 
     /// Returns which of the session's events match.
@@ -357,7 +358,8 @@ impl CatalogSession {
     /// Returns the bytes of the entry without its first and latest event, and the bytes of those two.
     pub(super) fn bytes(&self) -> (usize, usize) {
         let lists = size_of_val(&self.parts[..]) + size_of_val(&self.duplicates[..]) + size_of_val(&self.irregular[..]);
-        let own = size_of::<Self>() + footprint::text(self.name.len()) + 2 * lists + self.attributes.heap_bytes();
+        let own =
+            size_of::<Self>() + footprint::arc_str_bytes(self.name.len()) + 2 * lists + self.attributes.heap_bytes();
         (own, self.ends.iter().map(Vec::capacity).sum())
     }
 }

@@ -7,18 +7,18 @@ use super::cache::{CachedChunk, ChunkCache};
 use super::catalog::StreamCatalog;
 use super::chunk::{ChunkKind, ChunkRequest, StreamChunk};
 use super::search::FilterSearch;
-use super::session::{CatalogSession, SessionPart, preceding};
-use crate::relay::buffer::{Key, Marks, Stored};
+use super::session::{CatalogSession, SessionPart, preceding_position};
+use crate::relay::buffer::{Key, Marks, StoredEvent};
 use crate::relay::cursor::UncheckedTag;
 use crate::relay::filter::Filter;
-use crate::relay::filter::partial::GroupMatch;
-use crate::relay::mail::cluster::StreamRead;
-use crate::relay::mail::page::CachedSession;
-use crate::relay::mail::progress::{PageSource, ReplayPhase};
-use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
+use crate::relay::filter::group_match::GroupMatch;
+use crate::relay::mail::cluster::StreamPageRequest;
+use crate::relay::mail::read_progress::{PageSource, ReplayPhase};
+use crate::relay::mail::replay_page::CachedSession;
+use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 use crate::relay::replay::store::{
-    ArrivalVisitor, EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, MatchSummary, SessionBatch,
-    SessionFacts, SessionNeed, StoreMiss, StoreResult, WalkStep,
+    ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep, ScanItem,
+    SessionBatch, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
 };
 
 /// If a cursor's filter names at most this many sessions, only their subjects are read.
@@ -30,7 +30,7 @@ const QUEUED_SESSIONS_MAX: usize = 8192;
 /// The parts of a session that the catalog cannot divide.
 const UNDIVIDED: &[SessionPart] = &[SessionPart { after: 0, position: None, events: 0, unverified: None }];
 
-pub(super) enum StreamNeed {
+pub(super) enum MissReason {
     Chunk(ChunkRequest),
     /// The owner must continue, with this source.
     Memory(PageSource),
@@ -48,7 +48,7 @@ pub(super) struct StreamStore<'a> {
     cached: Option<CachedSession>,
     /// Whether the request resumes that session from a position.
     is_resume: bool,
-    need: Cell<Option<StreamNeed>>,
+    need: Cell<Option<MissReason>>,
 }
 
 impl<'a> StreamStore<'a> {
@@ -56,118 +56,124 @@ impl<'a> StreamStore<'a> {
         catalog: &'a StreamCatalog,
         cache: &'a ChunkCache,
         search: Option<&'a FilterSearch>,
-        read: &StreamRead,
+        read: &StreamPageRequest,
     ) -> Self {
         let progress = &read.request.progress;
         Self {
             catalog,
             cache,
             search,
-            until: progress.until.min(catalog.until()),
+            until: progress.until.min(catalog.read_until()),
             unchecked: progress.joint.as_ref().and_then(|range| range.unchecked),
             requested: progress.requested_session().cloned(),
             cached: read.cached,
             is_resume: matches!(&progress.phase, ReplayPhase::Positions { asked, .. }
-                if asked.front().is_some_and(|first| first.last_seen().is_some())),
+                if asked.front().is_some_and(|first| first.last_seen_position().is_some())),
             need: Cell::new(None),
         }
     }
 
     /// Returns whether the request's cursor would skip records that a restore may have replaced.
     pub(super) fn rejects_cursor(&self) -> bool {
-        self.unchecked.is_some_and(|(_, highest)| self.catalog.retains_before(highest))
+        self.unchecked.is_some_and(|(_, highest)| self.catalog.may_retain_before(highest))
     }
 
-    pub(super) fn into_need(self) -> Option<StreamNeed> {
+    pub(super) fn into_miss_reason(self) -> Option<MissReason> {
         self.need.into_inner()
     }
 
-    fn miss<T>(&self, need: StreamNeed) -> StoreResult<T> {
+    fn record_miss<T>(&self, need: MissReason) -> StoreResult<T> {
         self.need.set(Some(need));
-        Err(StoreMiss)
+        Err(StoreUnavailable)
     }
 
     /// Returns the parts of a session that may have events.
     fn parts(&self, name: &str) -> &'a [SessionPart] {
-        let (catalog, floor) = (self.catalog, self.catalog.floor());
+        let (catalog, floor) = (self.catalog, self.catalog.expired_until());
         match catalog.session(name) {
             None if !catalog.may_have_dropped(name) => &[],
             Some(session) if session.last_arrival() <= floor => &[],
-            _ => self.catalog.indexed(name).map_or(UNDIVIDED, |session| session.parts(floor)),
+            _ => self.catalog.fully_indexed_session(name).map_or(UNDIVIDED, |session| session.parts(floor)),
         }
     }
 
     fn part(&self, name: &str, parts: &[SessionPart], index: usize) -> StoreResult<&'a CachedChunk> {
         let request = part_request(name, parts, index);
         let newest = self.catalog.session(name).map(|session| session.last_arrival());
-        match self.cache.part(&request.key, request.until.or(newest).unwrap_or(u64::MAX).min(self.until)) {
+        match self.cache.find_part(&request.key, request.until.or(newest).unwrap_or(u64::MAX).min(self.until)) {
             Some(part) => Ok(part),
-            None => self.miss(StreamNeed::Chunk(request)),
+            None => self.record_miss(MissReason::Chunk(request)),
         }
     }
 
     /// Makes sure that the catalog knows which of a session's events in `(after, until]` are duplicates.
-    fn verify(&self, session: &CatalogSession, after: u64, until: u64) -> StoreResult<()> {
-        let (parts, after) = (session.parts(after.max(self.catalog.floor())), after.max(self.catalog.floor()));
+    fn require_verified(&self, session: &CatalogSession, after: u64, until: u64) -> StoreResult<()> {
+        let (parts, after) =
+            (session.parts(after.max(self.catalog.expired_until())), after.max(self.catalog.expired_until()));
         let mut begun = parts.iter().take_while(|part| part.after < until);
         match begun.position(|part| part.unverified.is_some_and(|(first, last)| first <= until && last > after)) {
-            Some(index) => self.miss(StreamNeed::Chunk(part_request(session.name(), parts, index))),
+            Some(index) => self.record_miss(MissReason::Chunk(part_request(session.name(), parts, index))),
             None => Ok(()),
         }
     }
 
     /// Makes sure that the catalog has the exact rank and size of every wanted session.
     fn prepare_search(&self, selection: &EventSelection<'_>) -> StoreResult<()> {
-        let mut wanted = self.catalog.unverified().filter(|session| is_wanted(session, selection));
-        wanted.try_for_each(|session| self.verify(session, 0, self.until))
+        let mut wanted = self.catalog.unverified_sessions().filter(|session| is_selected(session, selection));
+        wanted.try_for_each(|session| self.require_verified(session, 0, self.until))
     }
 
     /// Returns whether the session's events from before memory's first cannot matter to the read.
-    fn confirms(&self, name: &str, cached: &CachedSession, need: SessionNeed) -> bool {
-        let Some(session) = self.catalog.indexed(name).filter(|_| cached.needs_confirmation) else { return false };
+    fn is_memory_sufficient(&self, name: &str, cached: &CachedSession, need: SessionRequirement) -> bool {
+        let Some(session) = self.catalog.fully_indexed_session(name).filter(|_| cached.needs_confirmation) else {
+            return false;
+        };
         let reaches_back =
-            matches!(need, SessionNeed::Events(from) if cached.earliest.is_some() && cached.earliest <= from);
-        let has_all = session.known_since() >= cached.known_since && !self.began_earlier(&cached.marks);
-        has_all || (reaches_back && session.is_regular())
+            matches!(need, SessionRequirement::Events(from) if cached.earliest.is_some() && cached.earliest <= from);
+        let has_all = session.known_since() >= cached.known_since && !self.may_have_expired_start(&cached.marks);
+        has_all || (reaches_back && session.has_no_late_or_duplicate_events())
     }
 
     /// Returns whether a session's lowest known position suggests that its beginning expired before this relay saw it.
-    fn began_earlier(&self, marks: &Marks) -> bool {
-        self.catalog.horizon().forgotten > 0 && marks.lowest_admitted().is_some_and(|lowest| lowest.seq > 1)
+    fn may_have_expired_start(&self, marks: &Marks) -> bool {
+        self.catalog.loss_horizon().forgotten > 0 && marks.lowest_admitted().is_some_and(|lowest| lowest.seq > 1)
     }
 
     /// Returns a session's facts, given its first part.
-    fn loaded_facts(&self, name: &str, part: &StreamChunk) -> Option<SessionFacts> {
-        let known = self.catalog.session(name).map(|session| session.facts(self.catalog.floor(), Some(part)));
-        if part.events.is_empty() && known.is_none() || self.catalog.indexed(name).is_some() && !part.is_cut() {
+    fn loaded_facts(&self, name: &str, part: &StreamChunk) -> Option<SessionMetadata> {
+        let known = self.catalog.session(name).map(|session| session.facts(self.catalog.expired_until(), Some(part)));
+        if part.events.is_empty() && known.is_none()
+            || self.catalog.fully_indexed_session(name).is_some() && !part.is_truncated()
+        {
             return known;
         }
         let known = known.unwrap_or_default();
         let highest = part.events.last().and_then(|last| last.key.placement()).max(known.marks.highest_admitted());
-        let lowest = part.earliest().max(part.certain_from.filter(|_| self.is_resume));
-        let has_lost = part.is_cut() || known.marks.has_evicted();
-        let removed = has_lost.then(|| (lowest.map_or(highest, preceding), true));
+        let lowest = part.earliest_position().max(part.certain_from.filter(|_| self.is_resume));
+        let has_lost = part.is_truncated() || known.marks.has_evicted();
+        let removed = has_lost.then(|| (lowest.map_or(highest, preceding_position), true));
         let agent = if part.agent == 0 { known.marks.agent() } else { part.agent };
         let lost = part.holes.last().copied().unwrap_or(0).max(known.marks.evicted_arrival());
-        let marks = Marks::of_archive(lowest.or(highest), highest, removed, agent).with_evicted_arrival(lost);
-        let earliest = lowest.or(marks.earliest_to_come());
-        Some(SessionFacts { marks, earliest, has_uncertain_end: part.has_uncertain_end, ..known })
+        let marks = Marks::from_archive(lowest.or(highest), highest, removed, agent).with_evicted_arrival(lost);
+        let earliest = lowest.or(marks.next_expected_position());
+        Some(SessionMetadata { marks, earliest, has_uncertain_end: part.has_uncertain_end, ..known })
     }
 
     /// Returns the facts that a read of a session's events needs.
-    fn exact_facts(&self, name: &str) -> StoreResult<Option<SessionFacts>> {
+    fn exact_facts(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
         let parts = self.parts(name);
-        let known = self.catalog.session(name).map(|session| session.facts(self.catalog.floor(), None));
+        let known = self.catalog.session(name).map(|session| session.facts(self.catalog.expired_until(), None));
         if parts.is_empty() || (parts.len() > 1 && known.is_some_and(|known| !known.marks.has_evicted())) {
             return Ok(known);
         }
         let part = &self.part(name, parts, 0)?.chunk;
         // Memory may have what NATS has lost. But a redelivered old event there can also hide a gap after it.
         let reaches_further = |cached: CachedSession| {
-            part.earliest().is_none_or(|own| cached.earliest < Some(own) && !cached.marks.is_exhausted(own))
+            part.earliest_position()
+                .is_none_or(|own| cached.earliest < Some(own) && !cached.marks.may_have_gap_after(own))
         };
-        if part.is_cut() && parts.len() == 1 && self.cached.is_some_and(reaches_further) {
-            return self.miss(StreamNeed::Memory(PageSource::Memory));
+        if part.is_truncated() && parts.len() == 1 && self.cached.is_some_and(reaches_further) {
+            return self.record_miss(MissReason::Memory(PageSource::Memory));
         }
         Ok(self.loaded_facts(name, part))
     }
@@ -180,9 +186,9 @@ fn part_request(name: &str, parts: &[SessionPart], index: usize) -> ChunkRequest
     }
 }
 
-fn is_wanted(session: &CatalogSession, selection: &EventSelection<'_>) -> bool {
-    let has_begun = |until| session.known_since() <= until || !session.is_whole();
-    selection.until_of(session.name()).is_some_and(has_begun)
+fn is_selected(session: &CatalogSession, selection: &EventSelection<'_>) -> bool {
+    let has_begun = |until| session.known_since() <= until || !session.is_fully_indexed();
+    selection.last_arrival_for_session(session.name()).is_some_and(has_begun)
         && session.matches(selection.filter, &selection.times) != GroupMatch::None
 }
 
@@ -191,7 +197,7 @@ fn visit_part(
     part: &StreamChunk,
     cut: Option<Key>,
     (range, until): (KeyRange, u64),
-    visit: &mut dyn FnMut(KeyedItem<'_>) -> bool,
+    visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
 ) -> bool {
     let (cut, events) = match range {
         KeyRange::After(key) => {
@@ -203,8 +209,8 @@ fn visit_part(
         }
     };
     let events =
-        events.iter().filter(|event| event.key.arrival() <= until).map(|event| KeyedItem::Event(event.stored()));
-    let mut items = cut.map(KeyedItem::Damaged).into_iter().chain(events);
+        events.iter().filter(|event| event.key.arrival() <= until).map(|event| ScanItem::Event(event.as_stored()));
+    let mut items = cut.map(ScanItem::Damaged).into_iter().chain(events);
     match range {
         KeyRange::After(_) => items.all(visit),
         KeyRange::Before(_) => items.rev().all(visit),
@@ -212,36 +218,38 @@ fn visit_part(
 }
 
 impl EventStore for StreamStore<'_> {
-    fn horizon(&self) -> LossHorizon {
-        let horizon = self.catalog.horizon();
+    fn loss_watermarks(&self) -> LossWatermarks {
+        let horizon = self.catalog.loss_horizon();
         // An unconfirmed tag here belongs to a cursor that precedes every retained record, so any event may be lost.
         let is_invalid = self.unchecked.is_some();
-        LossHorizon { unattributed: if is_invalid { self.until } else { horizon.unattributed }, ..horizon }
+        LossWatermarks { unattributed: if is_invalid { self.until } else { horizon.unattributed }, ..horizon }
     }
 
-    fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {
-        Ok(self.catalog.session(name).map(|session| session.facts(self.catalog.floor(), None)))
+    fn session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
+        Ok(self.catalog.session(name).map(|session| session.facts(self.catalog.expired_until(), None)))
     }
 
-    fn open(&self, name: &str, need: SessionNeed) -> StoreResult<Option<SessionFacts>> {
+    fn open_session(&self, name: &str, need: SessionRequirement) -> StoreResult<Option<SessionMetadata>> {
         if self.requested.as_ref().is_some_and(|requested| **requested != *name) {
-            return self.miss(StreamNeed::Memory(PageSource::Any));
+            return self.record_miss(MissReason::Memory(PageSource::Any));
         }
-        if let Some(cached) = self.cached.filter(|cached| self.confirms(name, cached, need)) {
-            return self.miss(StreamNeed::Memory(PageSource::Confirmed(cached.last_arrival)));
+        if let Some(cached) = self.cached.filter(|cached| self.is_memory_sufficient(name, cached, need)) {
+            return self.record_miss(MissReason::Memory(PageSource::Confirmed(cached.last_arrival)));
         }
         match (need, self.catalog.session(name)) {
-            (SessionNeed::Rank, session) => {
-                session.map_or(Ok(()), |session| self.verify(session, session.rank(), self.until))?;
-                self.session(name)
+            (SessionRequirement::Rank, session) => {
+                session.map_or(Ok(()), |session| self.require_verified(session, session.rank(), self.until))?;
+                self.session_metadata(name)
             }
-            (SessionNeed::HighestPosition, _) if self.catalog.indexed(name).is_some() => self.session(name),
-            (SessionNeed::HighestPosition | SessionNeed::Events(_), _) => {
+            (SessionRequirement::HighestPosition, _) if self.catalog.fully_indexed_session(name).is_some() => {
+                self.session_metadata(name)
+            }
+            (SessionRequirement::HighestPosition | SessionRequirement::Events(_), _) => {
                 Ok(self.exact_facts(name)?.map(|mut facts| {
                     let marks = facts.marks;
-                    if !marks.has_evicted() && self.began_earlier(&marks) {
-                        let removed = Some((marks.lowest_admitted().and_then(preceding), true));
-                        facts.marks = Marks::of_archive(
+                    if !marks.has_evicted() && self.may_have_expired_start(&marks) {
+                        let removed = Some((marks.lowest_admitted().and_then(preceding_position), true));
+                        facts.marks = Marks::from_archive(
                             marks.lowest_admitted(),
                             marks.highest_admitted(),
                             removed,
@@ -254,29 +262,30 @@ impl EventStore for StreamStore<'_> {
         }
     }
 
-    fn losses(
+    fn visit_losses(
         &self,
         after: u64,
         _: &EventSelection<'_>,
-        visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
+        visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
     ) -> StoreResult<()> {
-        let floor = self.catalog.floor();
-        let ranked = self.catalog.ranked(after + 1..).map(|(_, session)| session);
+        let floor = self.catalog.expired_until();
+        let ranked = self.catalog.sessions_by_rank(after + 1..).map(|(_, session)| session);
         // An unverified event does not raise its session's rank.
-        let unverified = self.catalog.unverified().filter(|session| session.rank() <= after);
+        let unverified = self.catalog.unverified_sessions().filter(|session| session.rank() <= after);
         let mut lossy = ranked.chain(unverified).filter(|session| session.known_since() <= floor);
         let _visited_all = lossy.all(|session| visit(session.name(), &session.facts(floor, None)));
         Ok(())
     }
 
-    fn by_position(
+    fn scan_by_position(
         &self,
         name: &str,
         range: KeyRange,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(KeyedItem<'_>) -> bool,
+        visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
     ) -> StoreResult<bool> {
-        let (Some(until), parts @ [_, later @ ..]) = (selection.until_of(name), self.parts(name)) else {
+        let (Some(until), parts @ [_, later @ ..]) = (selection.last_arrival_for_session(name), self.parts(name))
+        else {
             return Ok(true);
         };
         let last = later.partition_point(|part| part.after < until);
@@ -290,12 +299,13 @@ impl EventStore for StreamStore<'_> {
         for index in indexes {
             let CachedChunk { chunk, is_half_read, .. } = self.part(name, parts, index)?;
             // A resume and `/history` learn from the facts that an undivided session's beginning is cut off.
-            let cut = (chunk.is_cut() && (parts.len() > 1 || matches!(range, KeyRange::After(None)))).then(|| {
-                let next = chunk.earliest().or(parts.get(index + 1).and_then(|next| next.position));
-                let highest = || self.catalog.session(name)?.facts(0, None).marks.highest_admitted();
-                let key = Key::new(next.map_or_else(highest, preceding), chunk.until);
-                chunk.events.first().map_or(key, |first| key.min(first.key.with_arrival(first.key.arrival() - 1)))
-            });
+            let cut =
+                (chunk.is_truncated() && (parts.len() > 1 || matches!(range, KeyRange::After(None)))).then(|| {
+                    let next = chunk.earliest_position().or(parts.get(index + 1).and_then(|next| next.position));
+                    let highest = || self.catalog.session(name)?.facts(0, None).marks.highest_admitted();
+                    let key = Key::new(next.map_or_else(highest, preceding_position), chunk.until);
+                    chunk.events.first().map_or(key, |first| key.min(first.key.with_arrival(first.key.arrival() - 1)))
+                });
             let certain = chunk.certain_from.filter(|_| self.is_resume).map(|first| Key::new(Some(first), 0));
             let range = if let KeyRange::After(key) = range { KeyRange::After(key.max(certain)) } else { range };
             // The chunk may have been loaded before the session was divided here.
@@ -306,45 +316,47 @@ impl EventStore for StreamStore<'_> {
                 KeyRange::After(_) => later[..last].get(index),
                 KeyRange::Before(_) => later[..index].last(),
             };
-            if is_half_read.get() || boundary.is_some_and(|part| !visit(KeyedItem::Skipped(start(part), 0))) {
+            if is_half_read.get() || boundary.is_some_and(|part| !visit(ScanItem::Skipped(start(part), 0))) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn by_arrival(
+    fn scan_by_arrival(
         &self,
         after: u64,
         selection: &EventSelection<'_>,
         _: &mut ArrivalMerge,
         visitor: &mut dyn ArrivalVisitor,
     ) -> StoreResult<()> {
-        let after = after.max(self.catalog.floor());
+        let after = after.max(self.catalog.expired_until());
         if after >= self.until {
-            visitor.advance(selection.until(), 0);
+            visitor.advance(selection.last_wanted_arrival(), 0);
             return Ok(());
         }
-        let names = selection.named(SUBJECTS_MAX).map(|names| names.into_iter().cloned().collect());
+        let names = selection.named_sessions(SUBJECTS_MAX).map(|names| names.into_iter().cloned().collect());
         let key = (ChunkKind::Window(names), after);
-        let CachedChunk { chunk, is_half_read, .. } = match self.cache.window(&key) {
+        let CachedChunk { chunk, is_half_read, .. } = match self.cache.find_window(&key) {
             Ok(window) => window,
-            Err(until) => return self.miss(StreamNeed::Chunk(ChunkRequest { key, until })),
+            Err(until) => return self.record_miss(MissReason::Chunk(ChunkRequest { key, until })),
         };
         // The horizon already accounts for the losses that were found earlier.
-        if let Some(hole) = chunk.holes.last().filter(|hole| **hole > after.max(self.catalog.horizon().unattributed)) {
-            visitor.loss(None, *hole);
+        if let Some(hole) =
+            chunk.holes.last().filter(|hole| **hole > after.max(self.catalog.loss_horizon().unattributed))
+        {
+            visitor.on_loss(None, *hole);
         }
         is_half_read.set(true);
         let ahead = &chunk.events[chunk.events.partition_point(|event| event.key.arrival() <= after)..];
         for event in ahead.iter().take_while(|event| event.key.arrival() <= self.until) {
             let arrival = event.key.arrival();
-            if selection.until_of(&event.session) >= Some(arrival) {
+            if selection.last_arrival_for_session(&event.session) >= Some(arrival) {
                 let session = self.catalog.session(&event.session);
-                session.map_or(Ok(()), |session| self.verify(session, arrival - 1, arrival))?;
+                session.map_or(Ok(()), |session| self.require_verified(session, arrival - 1, arrival))?;
                 if session.is_none_or(|session| !session.is_duplicate(arrival)) {
-                    let placement = event.position.or_else(|| session?.highest_before(event));
-                    visitor.item(&event.session, KeyedItem::Event(Stored { placement, ..event.stored() }));
+                    let placement = event.position.or_else(|| session?.highest_position_before(event));
+                    visitor.on_item(&event.session, ScanItem::Event(StoredEvent { placement, ..event.as_stored() }));
                 }
             }
             if !visitor.advance(arrival, 1) {
@@ -356,77 +368,92 @@ impl EventStore for StreamStore<'_> {
         Ok(())
     }
 
-    fn is_in_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
-        if let Some(names) = selection.named(SUBJECTS_MAX) {
-            return Ok(names.iter().all(|name| self.catalog.indexed(name).is_some_and(CatalogSession::is_regular)));
+    fn arrived_in_position_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
+        if let Some(names) = selection.named_sessions(SUBJECTS_MAX) {
+            return Ok(names.iter().all(|name| {
+                self.catalog.fully_indexed_session(name).is_some_and(CatalogSession::has_no_late_or_duplicate_events)
+            }));
         }
         self.prepare_search(selection)?;
-        let mut sessions = self.catalog.ranked(self.catalog.floor() + 1..);
-        Ok(!sessions.any(|(_, session)| session.is_disordered() && is_wanted(session, selection)))
+        let mut sessions = self.catalog.sessions_by_rank(self.catalog.expired_until() + 1..);
+        Ok(!sessions.any(|(_, session)| session.is_disordered() && is_selected(session, selection)))
     }
 
-    fn lists_all_sessions(&self) -> bool {
-        !self.catalog.has_unlisted()
+    fn can_list_all_sessions(&self) -> bool {
+        !self.catalog.has_dropped_sessions()
     }
 
     fn may_omit_sessions(&self, selection: &EventSelection<'_>) -> bool {
         let (catalog, grants) = (self.catalog, selection.filter.grants());
         // The result must not confirm a scoped token's guess at the names or attributes of other sessions.
-        let is_hidden = |name: &str| grants.is_some_and(|grants| !grants.reveals(name, None));
+        let is_hidden = |name: &str| grants.is_some_and(|grants| !grants.may_reveal_session(name, None));
         let filter = if grants.is_some() { &Filter::everything() } else { selection.filter };
         let may_lack =
             |name: &str| is_hidden(name) || (catalog.session(name).is_none() && catalog.may_have_dropped(name));
-        catalog.unlisted().may_match(filter, &selection.times, catalog.floor())
-            && selection.named(usize::MAX).is_none_or(|names| names.iter().any(|name| may_lack(name)))
+        catalog.dropped_sessions().may_match(filter, &selection.times, catalog.expired_until())
+            && selection.named_sessions(usize::MAX).is_none_or(|names| names.iter().any(|name| may_lack(name)))
     }
 
-    fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {
+    fn next_oldest_session(
+        &self,
+        walk: &mut RecencyScan,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<RecencyScanStep> {
         if walk.rank == 0 {
             self.prepare_search(selection)?;
         }
-        for (count, (slot, session)) in self.catalog.ranked(walk.rank.max(self.catalog.floor()) + 1..).enumerate() {
+        for (count, (slot, session)) in
+            self.catalog.sessions_by_rank(walk.rank.max(self.catalog.expired_until()) + 1..).enumerate()
+        {
             walk.rank = session.rank();
-            if walk.visited.insert(slot) && is_wanted(session, selection) {
-                return Ok(WalkStep::Session((session.rank(), Arc::clone(session.name()))));
+            if walk.visited.insert(slot) && is_selected(session, selection) {
+                return Ok(RecencyScanStep::Session((session.rank(), Arc::clone(session.name()))));
             }
             if count == SEARCHED_SESSIONS_MAX {
-                return Ok(WalkStep::Paused);
+                return Ok(RecencyScanStep::Paused);
             }
         }
-        Ok(WalkStep::End)
+        Ok(RecencyScanStep::End)
     }
 
-    fn newest(&self, before: u64, _: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
+    fn newest_sessions(&self, before: u64, _: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
         self.prepare_search(selection)?;
-        let retained =
-            self.catalog.ranked(..before).rev().take_while(|(_, session)| session.rank() > self.catalog.floor());
+        let retained = self
+            .catalog
+            .sessions_by_rank(..before)
+            .rev()
+            .take_while(|(_, session)| session.rank() > self.catalog.expired_until());
         let mut batch = SessionBatch::default();
         for (examined, (_, session)) in retained.enumerate() {
             if examined == QUEUED_SESSIONS_MAX {
                 batch.next = Some(session.rank() + 1);
                 break;
             }
-            batch.sessions.extend(is_wanted(session, selection).then(|| (session.rank(), Arc::clone(session.name()))));
+            batch
+                .sessions
+                .extend(is_selected(session, selection).then(|| (session.rank(), Arc::clone(session.name()))));
         }
         Ok(batch)
     }
 
-    fn summary(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
+    fn summarize_session(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
         if let Some((search, session)) = self.search.zip(self.catalog.session(name))
-            && search.excludes(self.catalog, session, &selection.times, self.until)
+            && search.excludes_session(self.catalog, session, &selection.times, self.until)
         {
             return Ok(Some(MatchSummary::default()));
         }
         let session = self
             .catalog
-            .indexed(name)
+            .fully_indexed_session(name)
             .filter(|session| session.matches(selection.filter, &selection.times) == GroupMatch::All);
-        let (Some(session), Some(until), all @ [_, later @ ..]) = (session, selection.until_of(name), self.parts(name))
+        let (Some(session), Some(until), all @ [_, later @ ..]) =
+            (session, selection.last_arrival_for_session(name), self.parts(name))
         else {
             return Ok(None);
         };
-        let (last, [first, latest]) = (later.partition_point(|part| part.after < until), session.ends().clone());
-        let is_trimmed = session.is_trimmed(self.catalog.floor());
+        let (last, [first, latest]) =
+            (later.partition_point(|part| part.after < until), session.boundary_events().clone());
+        let is_trimmed = session.is_trimmed(self.catalog.expired_until());
         let needs_first = is_trimmed || first.is_empty();
         let needs_last = session.last_arrival() > until || latest.is_empty();
         let mut summary = MatchSummary { count: 0, first, latest };

@@ -33,7 +33,7 @@ impl NatsLogin {
     }
 
     /// Returns the current credentials for a server that sent `nonce`.
-    pub(super) fn answer(&self, nonce: &[u8]) -> Result<Auth, String> {
+    pub(super) fn auth_for_nonce(&self, nonce: &[u8]) -> Result<Auth, String> {
         let mut auth = Auth::new();
         let mut password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(renewed) = self.settings.password_file.as_ref().and_then(|file| file.read_again()) {

@@ -12,7 +12,7 @@ const STREAM_BYTES_DEFAULT: i64 = 4 << 30;
 const AGE_DEFAULT: Duration = Duration::from_secs(86_400);
 
 /// Returns the default configuration for a new stream.
-pub(super) fn defaults(name: &str, num_replicas: usize) -> Config {
+pub(super) fn default_config(name: &str, num_replicas: usize) -> Config {
     Config {
         name: format!("AEP_{name}"),
         subjects: vec![format!("aep.{name}.log.>")],
@@ -26,19 +26,19 @@ pub(super) fn defaults(name: &str, num_replicas: usize) -> Config {
 }
 
 /// Returns the configuration that the settings ask for. Values that are not set are taken from `unset`.
-pub(super) fn wanted(settings: &ClusterSettings, unset: &Config) -> Config {
+pub(super) fn config_from_settings(settings: &ClusterSettings, unset: &Config) -> Config {
     let storage = |in_memory| if in_memory { StorageType::Memory } else { StorageType::File };
     Config {
         max_bytes: settings.stream_bytes.map_or(unset.max_bytes, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX)),
         max_age: settings.age.unwrap_or(unset.max_age),
         storage: settings.in_memory.map_or(unset.storage, storage),
         max_message_size: unset.max_message_size,
-        ..defaults(&settings.name, settings.replicas.unwrap_or(unset.num_replicas))
+        ..default_config(&settings.name, settings.replicas.unwrap_or(unset.num_replicas))
     }
 }
 
 /// Fails with the first difference that matters between an existing stream and the settings.
-pub(super) fn compare(found: &Config, wanted: &Config) -> Result<(), String> {
+pub(super) fn check_config_matches(found: &Config, wanted: &Config) -> Result<(), String> {
     let describe = |config: &Config| {
         [
             ("subjects", config.subjects.join(",")),
@@ -87,7 +87,7 @@ impl AccountInfo {
     /// NATS checks the account's limit before it discards a full stream's oldest record, and counts every replica. A
     /// stream that fills its account would refuse all writes from then on. Since NATS 2.10, a tier's limit applies to
     /// each replica (`has_limit_per_replica`).
-    pub(super) fn check(
+    pub(super) fn check_stream_fits(
         &self,
         stream: &Config,
         record_bytes: usize,

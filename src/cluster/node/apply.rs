@@ -10,10 +10,10 @@ use crate::cluster::record::{
     ClusterNote, ParsedRecord, RESTORED, RecordError, RecordLine, RecordTopic, VERSION, first_arrival,
 };
 use crate::relay::event::Scope;
-use crate::relay::mail::cluster::{FeedItem, HandoverResult};
+use crate::relay::mail::cluster::{CommandDeliveryResult, FeedItem};
 
 impl ClusterNode {
-    pub(super) async fn apply(&mut self, stored: &StoredRecord) {
+    pub(super) async fn apply_record(&mut self, stored: &StoredRecord) {
         let parsed = ParsedRecord::parse(&stored.payload);
         if let Err(RecordError::NewerVersion(version)) = parsed {
             tracing::error!(
@@ -39,7 +39,7 @@ impl ClusterNode {
         }
         (self.view.sequence, self.view.time_ms) = (stored.sequence, stored.time_ms);
         self.context.catalog().on_record(stored, is_repeat);
-        self.commands.advance(stored.time_ms);
+        self.commands.advance_stream_time(stored.time_ms);
         self.context.metrics.cluster_records.increment();
         self.context.metrics.cluster_lag_records.set(stored.pending);
         if stored.payload.trim_ascii_end() == RESTORED {
@@ -66,7 +66,7 @@ impl ClusterNode {
         if self.view.follows_gap {
             self.context.catalog().on_gap(first);
         }
-        self.context.link.disordered.store(self.context.catalog().disordered(), Ordering::Release);
+        self.context.link.disordered.store(self.context.catalog().ordered_after(), Ordering::Release);
         (self.view.first, self.view.origin) = (first, self.context.origin.get());
         self.send_timeline();
         self.cores.skip_to(first_arrival(self.view.base + first));
@@ -75,13 +75,13 @@ impl ClusterNode {
     fn apply_lines(&mut self, record: &ParsedRecord<'_>, stored: &StoredRecord) {
         let index = self.view.base + stored.sequence;
         if record.instance == self.context.instance
-            && let Some(runs) = self.writer.on_returned(record.number, &stored.payload)
+            && let Some(runs) = self.writer.on_record_read_back(record.number, &stored.payload)
             && !self.view.questions.expects_question()
         {
             let mut arrival = first_arrival(index);
             for run in runs {
                 let count = run.range.len() as u64;
-                self.cores.own_events(run, arrival);
+                self.cores.queue_own_events(run, arrival);
                 arrival += count;
             }
             return;
@@ -90,11 +90,11 @@ impl ClusterNode {
             let applied = match line {
                 RecordLine::Event(_) => line.event(&mut self.parser).map(|event| {
                     match self.view.questions.take_asker(record.instance, stored, &event) {
-                        None => self.cores.event(event, arrival, None),
+                        None => self.cores.queue_event(event, arrival, None),
                         Some(asker) => {
                             let session = event.session().unwrap_or_default();
-                            self.cores.question(event, arrival, asker.principal);
-                            self.cores.claim(session, asker.client.as_deref(), &self.view.claims);
+                            self.cores.queue_question(event, arrival, asker.principal);
+                            self.cores.notify_claim_change(session, asker.client.as_deref(), &self.view.claims);
                         }
                     }
                 }),
@@ -117,20 +117,20 @@ impl ClusterNode {
                 if lost_until_ms.is_some() {
                     self.lost_until_ms.take_if(|_| from == local && tag == Some(self.tag));
                 }
-                view.members.on_beat(from, &id, 0);
+                view.members.on_heartbeat(from, &id, 0);
                 view.announce_after = Some(view.sequence);
             }
             ClusterNote::Beat { id, lag_ms, probe, connected, disconnected, .. } => {
                 if let Some(client) = disconnected {
-                    self.context.shared.counts.siblings.disconnect_elsewhere(&client);
+                    self.context.shared.counts.siblings.record_remote_disconnect(&client);
                 }
                 if let Some(client) = connected.filter(|_| from != local) {
-                    self.context.shared.counts.siblings.connect_elsewhere(&client);
+                    self.context.shared.counts.siblings.record_remote_connect(&client);
                 }
-                view.members.on_beat(from, &id, lag_ms);
-                self.probe_own(probe.into_iter(), None);
+                view.members.on_heartbeat(from, &id, lag_ms);
+                self.probe_local_claimants(probe.into_iter(), None);
             }
-            ClusterNote::Announced { after, .. } if after >= view.first => view.members.on_announced(from),
+            ClusterNote::Announced { after, .. } if after >= view.first => view.members.on_claims_announced(from),
             ClusterNote::Gone { instance } => {
                 view.members.remove(instance);
                 // This relay was only paused or cut off. The agents that are still connected get their claims back.
@@ -147,14 +147,14 @@ impl ClusterNode {
                 let event = self.parser.parse(attachment).ok().filter(|event| event.scope() == Scope::Command)?;
                 self.commands.on_offer((from, number), conn, expires_ms, event, &mut self.writer);
             }
-            ClusterNote::Take { command } => self.commands.on_take(command, &mut self.writer),
+            ClusterNote::Take { command } => self.commands.on_command_taken(command, &mut self.writer),
             ClusterNote::Settled { command, conn, result } => {
-                if result == HandoverResult::Delivered {
+                if result == CommandDeliveryResult::Delivered {
                     let event = self.parser.parse(attachment).ok().filter(|event| event.scope() == Scope::Command)?;
-                    self.cores.event(event, arrival, (from == local).then(|| conn.parts()));
+                    self.cores.queue_event(event, arrival, (from == local).then(|| conn.parts()));
                     self.cores.flush();
                 }
-                self.commands.on_settled(command, result);
+                self.commands.on_outcome(command, result);
             }
             ClusterNote::Announced { .. } | ClusterNote::Offer { .. } => {}
         }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::ClusterNode;
+use crate::cluster::cursor_issuers;
 use crate::cluster::feed::GapKind;
-use crate::cluster::issuers;
 use crate::cluster::record::first_arrival;
 use crate::relay::cursor::{CursorTags, CursorTimeline};
 use crate::relay::mail::cluster::FeedItem;
@@ -19,7 +19,7 @@ impl ClusterNode {
         let valid = view.issuers.valid_tags().filter(|_| self.lost_until_ms.is_none()).collect();
         let tags = CursorTags { own: self.tag, valid, unseen: entry(unseen) };
         let owners = self.context.shared.owners;
-        let timeline = CursorTimeline::of_stream(id, owners, entry(view.base), entry(lost_until.max(unseen)));
+        let timeline = CursorTimeline::for_stream(id, owners, entry(view.base), entry(lost_until.max(unseen)));
         let timeline = Arc::new(timeline.with_tags(tags));
         self.cores.broadcast(|| FeedItem::Timeline(Arc::clone(&timeline)));
     }
@@ -27,25 +27,25 @@ impl ClusterNode {
     /// Passes changes in the valid tags to the cores. If this relay's own tag was revoked, its consumers may have
     /// missed the lost events too, so they must resume and get a gap notice.
     pub(super) async fn update_timeline(&mut self) {
-        if !self.view.issuers.take_change() {
+        if !self.view.issuers.take_changed_flag() {
             return;
         }
         self.send_timeline();
         if self.view.issuers.is_revoked(self.context.instance, self.tag) {
             tracing::warn!("the NATS stream was restored or has lost records, so consumers must reconnect");
             self.cores.drain().await;
-            self.cores.dismiss_all();
+            self.cores.disconnect_all_clients();
             self.cores.drain().await;
-            self.tag = issuers::new_tag(self.tag);
+            self.tag = cursor_issuers::new_tag(self.tag);
             self.send_timeline();
             self.join();
         }
     }
 
     /// Starts over after the stream has lost records that this relay had read, and reports that to the others.
-    pub(super) async fn on_rewind(&mut self) {
+    pub(super) async fn on_stream_rewind(&mut self) {
         self.lost_until_ms = self.lost_until_ms.max(Some(self.view.time_ms));
-        self.tag = issuers::new_tag(self.tag);
+        self.tag = cursor_issuers::new_tag(self.tag);
         self.on_gap(GapKind::Restart).await;
     }
 }

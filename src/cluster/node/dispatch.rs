@@ -9,9 +9,9 @@ use crate::cluster::claims::ClaimTable;
 use crate::cluster::writer::EventRun;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::Event;
-use crate::relay::mail::claim::ClaimNews;
-use crate::relay::mail::cluster::{ByteCount, ClusterMail, FeedItem};
-use crate::relay::mail::{OwnedBatch, Receipt, Routed};
+use crate::relay::mail::claim::ClusterClaimUpdate;
+use crate::relay::mail::cluster::{ClusterMail, FeedItem, SharedByteCount};
+use crate::relay::mail::{BatchReceipt, CommandRoute, OwnerBatch};
 
 /// Reading pauses while the cores have this many bytes left to apply.
 const UNAPPLIED_BYTES_MAX: usize = 8 << 20;
@@ -22,22 +22,22 @@ pub(super) struct CoreDispatch {
     context: Arc<ClusterContext>,
     /// Unsent items, by core.
     items: Vec<Vec<FeedItem>>,
-    unapplied: ByteCount,
+    unapplied: SharedByteCount,
 }
 
 impl CoreDispatch {
     pub(super) fn new(context: Arc<ClusterContext>) -> Self {
         let items = context.shared.owners.every_core().map(|_| Vec::new()).collect();
-        Self { context, items, unapplied: ByteCount::default() }
+        Self { context, items, unapplied: SharedByteCount::default() }
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.unapplied.get() < UNAPPLIED_BYTES_MAX
     }
 
     /// Queues an event. `target` is the local connection that has already received it as a command.
-    pub(super) fn event(&mut self, event: Event<'_>, arrival: u64, target: Option<(CoreId, ConnId)>) {
-        self.index([event], arrival);
+    pub(super) fn queue_event(&mut self, event: Event<'_>, arrival: u64, target: Option<(CoreId, ConnId)>) {
+        self.add_to_catalog([event], arrival);
         let shared = &self.context.shared;
         let owner = shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()));
         let (items, tick) = (&mut self.items[usize::from(owner.0)], shared.take_ticks(1));
@@ -50,17 +50,17 @@ impl CoreDispatch {
             return last.batch.push(event);
         }
         // The owner reports new sessions once: in the command's answer, or else in the acknowledgement.
-        let routed = target.map(|target| Routed { sender: (CoreId::OUTSIDE, target.1), target });
-        let acknowledge = routed.is_none().then_some(Receipt::Live);
+        let routed = target.map(|target| CommandRoute { sender: (CoreId::OUTSIDE, target.1), target });
+        let acknowledge = routed.is_none().then_some(BatchReceipt::Live);
         let mut owned =
-            OwnedBatch { first_tick: tick, arrival: arrival - 1, routed, acknowledge, ..OwnedBatch::default() };
+            OwnerBatch { first_tick: tick, arrival: arrival - 1, routed, acknowledge, ..OwnerBatch::default() };
         owned.batch.push(event);
         items.push(FeedItem::Events(Box::new(owned)));
     }
 
     /// Queues a question of the principal with the key `asker`. It follows a note, so it begins a batch.
-    pub(super) fn question(&mut self, event: Event<'_>, arrival: u64, asker: u64) {
-        self.event(event, arrival, None);
+    pub(super) fn queue_question(&mut self, event: Event<'_>, arrival: u64, asker: u64) {
+        self.queue_event(event, arrival, None);
         let owner = self.context.shared.owners.owner_of(event.session().unwrap_or_default());
         if let Some(FeedItem::Events(owned)) = self.items[usize::from(owner.0)].last_mut() {
             owned.asker = asker;
@@ -68,40 +68,40 @@ impl CoreDispatch {
     }
 
     /// Tells a session's owner of its latest claimant's key, and whether it is claimed now, in case it has a question.
-    pub(super) fn claim(&mut self, session: &str, client: Option<&str>, claims: &ClaimTable) {
+    pub(super) fn notify_claim_change(&mut self, session: &str, client: Option<&str>, claims: &ClaimTable) {
         let is_held = claims.holders(session).next().is_some();
-        let news = ClaimNews { session: session.into(), client: client.map(Box::from), is_held };
+        let news = ClusterClaimUpdate { session: session.into(), client: client.map(Box::from), is_held };
         self.push(self.context.shared.owners.owner_of(session), FeedItem::Claim(Box::new(news)));
     }
 
     /// Queues events that this relay published. `arrival` is the first event's number.
-    pub(super) fn own_events(&mut self, run: EventRun, arrival: u64) {
+    pub(super) fn queue_own_events(&mut self, run: EventRun, arrival: u64) {
         if run.range.len() < run.batch.len().max(WHOLE_BATCH_EVENTS_MIN) {
-            return run.events().zip(arrival..).for_each(|(event, arrival)| self.event(event, arrival, None));
+            return run.events().zip(arrival..).for_each(|(event, arrival)| self.queue_event(event, arrival, None));
         }
-        self.index(run.events(), arrival);
+        self.add_to_catalog(run.events(), arrival);
         let (shared, batch) = (&self.context.shared, Arc::unwrap_or_clone(run.batch));
         // All events of a published batch have the same owner.
         let first = batch.event(0);
         let owner = shared.owners.owner_of(first.session().unwrap_or_else(|| first.agent()));
-        let (first_tick, acknowledge) = (shared.take_ticks(batch.len()), Some(Receipt::Live));
-        let owned = OwnedBatch { batch, first_tick, arrival: arrival - 1, acknowledge, ..OwnedBatch::default() };
+        let (first_tick, acknowledge) = (shared.take_ticks(batch.len()), Some(BatchReceipt::Live));
+        let owned = OwnerBatch { batch, first_tick, arrival: arrival - 1, acknowledge, ..OwnerBatch::default() };
         self.push(owner, FeedItem::Events(Box::new(owned)));
     }
 
     /// Adds events to the catalog, before any core can know of them. `arrival` is the first event's number.
-    fn index<'a>(&self, events: impl IntoIterator<Item = Event<'a>>, arrival: u64) {
+    fn add_to_catalog<'a>(&self, events: impl IntoIterator<Item = Event<'a>>, arrival: u64) {
         let mut catalog = self.context.catalog();
         for (event, arrival) in events.into_iter().zip(arrival..) {
             catalog.add(&event, arrival);
         }
-        self.context.link.disordered.store(catalog.disordered(), Ordering::Release);
+        self.context.link.disordered.store(catalog.ordered_after(), Ordering::Release);
     }
 
     /// Sends every owner the arrival number at which reading begins. A replay includes only events up to its owner's
     /// newest number, so an owner that has received no event yet would otherwise leave out the stream's older history.
     pub(super) fn skip_to(&mut self, arrival: u64) {
-        self.broadcast(|| FeedItem::Events(Box::new(OwnedBatch { arrival: arrival - 1, ..OwnedBatch::default() })));
+        self.broadcast(|| FeedItem::Events(Box::new(OwnerBatch { arrival: arrival - 1, ..OwnerBatch::default() })));
         self.flush();
     }
 
@@ -125,16 +125,16 @@ impl CoreDispatch {
     }
 
     /// Makes every core end its streams and WebSockets.
-    pub(super) fn dismiss_all(&self) {
+    pub(super) fn disconnect_all_clients(&self) {
         for core in self.context.shared.owners.every_core() {
             self.context.post(core, ClusterMail::DismissAll(self.unapplied.charge(1)));
         }
     }
 
     /// Makes `core` fail the request that `receipt` identifies, because NATS cannot store one of its events.
-    pub(super) fn refuse_oversized(&self, core: CoreId, receipt: Option<Receipt>) {
+    pub(super) fn reject_oversized(&self, core: CoreId, receipt: Option<BatchReceipt>) {
         let charge = self.unapplied.charge(1);
-        if let Some(Receipt::Post(post)) = receipt {
+        if let Some(BatchReceipt::Post(post)) = receipt {
             self.context.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner).push((core, post, charge));
             self.context.post(core, ClusterMail::Unavailable);
         } else {
@@ -147,12 +147,12 @@ impl CoreDispatch {
     pub(super) async fn drain(&mut self) {
         self.flush();
         while self.unapplied.get() > 0 {
-            pause().await;
+            wait_for_cores().await;
         }
     }
 }
 
 /// Gives the cores time to apply what they were sent.
-pub(super) async fn pause() {
+pub(super) async fn wait_for_cores() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }

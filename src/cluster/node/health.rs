@@ -12,7 +12,7 @@ use super::dispatch::CoreDispatch;
 use crate::base::time::whole_ms;
 use crate::cluster::ClusterContext;
 use crate::cluster::writer::StreamWriter;
-use crate::ops::vitals::ClusterStatus;
+use crate::ops::health::ClusterStatus;
 use crate::relay::mail::cluster::ClusterMail;
 
 /// The lag at which the relay reports that it is not ready.
@@ -99,7 +99,7 @@ impl HealthMonitor {
             HealthLevel::Unavailable => {
                 shared.owners.every_core().for_each(|core| self.context.post(core, ClusterMail::Unavailable))
             }
-            HealthLevel::Isolated => cores.dismiss_all(),
+            HealthLevel::Isolated => cores.disconnect_all_clients(),
         }
         if !view.has_joined {
             self.progress.get_or_insert_with(RefillProgress::new);
@@ -113,12 +113,12 @@ impl HealthMonitor {
             self.level = HealthLevel::NotReady;
         }
         if !is_refilling && std::mem::replace(&mut self.level, level) != level {
-            log(level, whole_ms(lag), writer.take_error());
+            log_health_level(level, whole_ms(lag), writer.take_error());
         }
     }
 }
 
-fn log(level: HealthLevel, lag_ms: u64, error: Option<String>) {
+fn log_health_level(level: HealthLevel, lag_ms: u64, error: Option<String>) {
     let effect = match level {
         HealthLevel::Ready => return tracing::info!("this relay is up to date with the NATS stream"),
         HealthLevel::NotReady => "/readyz answers 503",

@@ -8,7 +8,7 @@ use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{ParsedRecord, RESTORED, RecordLine};
 
 impl ClusterNode {
-    pub(super) fn index(&mut self, stored: &StoredRecord) {
+    pub(super) fn index_record(&mut self, stored: &StoredRecord) {
         self.advance_catalog(stored.sequence);
         (self.view.sequence, self.view.time_ms) = (stored.sequence, stored.time_ms);
         self.context.metrics.cluster_lag_records.set(stored.pending);
@@ -19,7 +19,7 @@ impl ClusterNode {
         let is_repeat = loop {
             match self.view.continuity.check(&record, stored.topic, stored.sequence) {
                 // The hole resets the check, so the second pass accepts the record.
-                RecordOrder::AfterGap => self.on_hole(stored.sequence),
+                RecordOrder::AfterGap => self.on_missing_record(stored.sequence),
                 order => break matches!(order, RecordOrder::Repeat),
             }
         };
@@ -36,7 +36,7 @@ impl ClusterNode {
             }
             if let Some(event) = line.event(&mut self.parser) {
                 catalog.add(&event, arrival);
-                self.view.questions.index(&self.context.shared, record.instance, stored, &event, arrival);
+                self.view.questions.index_event(&self.context.shared, record.instance, stored, &event, arrival);
             }
         }
     }
@@ -50,7 +50,7 @@ impl ClusterNode {
     /// Ends indexing, before the refill's first record, which has the sequence number `first`.
     pub(super) fn finish_index(&mut self, first: u64) {
         self.advance_catalog(first);
-        self.hand_over_questions();
+        self.send_question_tables();
         self.may_write = true;
         // The writer resends a record that was only indexed, and that copy must not count as a repeat.
         self.view.continuity = ContinuityCheck::default();
@@ -65,12 +65,12 @@ impl ClusterNode {
             self.context.catalog().restart(StreamNumbering(self.view.base), sequence);
             self.view.questions.restart(&self.context.shared);
         } else if sequence > self.view.sequence + 1 {
-            self.on_hole(sequence);
+            self.on_missing_record(sequence);
         }
     }
 
-    fn on_hole(&mut self, sequence: u64) {
-        self.context.catalog().on_hole(sequence);
+    fn on_missing_record(&mut self, sequence: u64) {
+        self.context.catalog().on_missing_record(sequence);
         self.view.continuity = ContinuityCheck::default();
     }
 }

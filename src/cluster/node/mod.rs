@@ -2,7 +2,7 @@
 //! `index` and `apply` handle the records that it reads, and `health` reports how far behind it is.
 
 mod apply;
-mod claiming;
+mod claim_sync;
 mod cursors;
 mod dispatch;
 mod health;
@@ -23,20 +23,20 @@ use super::archive::{self, PageJob};
 use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::continuity::ContinuityCheck;
+use super::cursor_issuers::{self, IssuerTable};
 use super::feed::{self, FeedEvent, GapKind};
-use super::issuers::{self, IssuerTable};
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic, first_arrival};
 use super::writer::StreamWriter;
 use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
-use crate::relay::error::Code;
+use crate::relay::error::ErrorCode;
 use crate::relay::event::Parser;
 use crate::relay::mail::cluster::{
-    ByteCharge, ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery, StreamRead,
+    ByteCharge, ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery, StreamPageRequest,
 };
-use crate::relay::mail::{OwnedBatch, Receipt};
-use claiming::{ClaimChange, ClaimantNews};
+use crate::relay::mail::{BatchReceipt, OwnerBatch};
+use claim_sync::{ClaimChange, ClaimantUpdates};
 use dispatch::CoreDispatch;
 use health::HealthMonitor;
 use questions::StreamQuestions;
@@ -53,7 +53,7 @@ enum AfterWrite {
     Acknowledge {
         core: CoreId,
         owner: CoreId,
-        receipt: Option<Receipt>,
+        receipt: Option<BatchReceipt>,
         _charge: ByteCharge,
     },
     Fence(ReadFence),
@@ -71,7 +71,7 @@ enum ClaimQuery {
     Route(u64),
     Roster(CoreId, RosterQuery),
     /// An owner's page of questions.
-    Routes(CoreId, Box<StreamRead>),
+    Routes(CoreId, Box<StreamPageRequest>),
 }
 
 /// What this relay has learned from the stream. A gap discards most of it.
@@ -142,9 +142,9 @@ impl ClusterNode {
         refilling: std::sync::mpsc::Sender<()>,
     ) {
         let ((records, mut feed), (pages, jobs)) = (mpsc::channel(READ_AHEAD), mpsc::unbounded_channel());
-        tokio::spawn(feed::follow(Arc::clone(&context), records));
-        tokio::spawn(archive::follow_expiry(Arc::clone(&context)));
-        tokio::spawn(archive::serve(Arc::clone(&context), jobs));
+        tokio::spawn(feed::follow_stream(Arc::clone(&context), records));
+        tokio::spawn(archive::track_expiry(Arc::clone(&context)));
+        tokio::spawn(archive::serve_page_jobs(Arc::clone(&context), jobs));
         let mut node = Self::new(context, pages, refilling);
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -157,16 +157,16 @@ impl ClusterNode {
                 node.health.check(&node.writer, &node.view, &node.cores);
                 continue;
             }
-            let has_room = node.cores.has_room();
+            let has_room = node.cores.has_capacity();
             let has_queries = node.view.has_all_claims && !node.queries.is_empty();
             tokio::select! {
                 _ = requests.recv_many(&mut asked, REQUESTS_PER_STEP) => {}
                 1.. = feed.recv_many(&mut read, READ_AHEAD), if has_room && !node.is_halted => {}
-                () = dispatch::pause(), if !has_room => {}
+                () = dispatch::wait_for_cores(), if !has_room => {}
                 () = tokio::task::yield_now(), if has_queries => {}
                 _ = ticks.tick() => {
                     node.on_tick();
-                    node.refuse_oversized().await;
+                    node.reject_oversized().await;
                 }
             }
             for (core, request) in asked.drain(..) {
@@ -175,12 +175,12 @@ impl ClusterNode {
             for event in read.drain(..) {
                 match event {
                     _ if node.is_halted => {}
-                    FeedEvent::Record(record, _charge) => node.apply(&record).await,
-                    FeedEvent::OldRecord(record, _charge) => node.index(&record),
+                    FeedEvent::Record(record, _charge) => node.apply_record(&record).await,
+                    FeedEvent::OldRecord(record, _charge) => node.index_record(&record),
                     FeedEvent::IndexExpired => node.restart_index(),
                     FeedEvent::MayJoin => node.may_write = true,
                     FeedEvent::Gap(kind) => node.on_gap(kind).await,
-                    FeedEvent::Rewind => node.on_rewind().await,
+                    FeedEvent::Rewind => node.on_stream_rewind().await,
                 }
             }
         }
@@ -193,7 +193,7 @@ impl ClusterNode {
     ) -> Self {
         Self {
             id: context.settings.relay_id.clone().unwrap_or_else(|| format!("{:08x}", context.instance >> 32)),
-            tag: issuers::new_tag(0),
+            tag: cursor_issuers::new_tag(0),
             lost_until_ms: None,
             parser: Parser::lenient(context.shared.fingerprinter.clone()),
             writer: StreamWriter::new(Arc::clone(&context)),
@@ -216,27 +216,27 @@ impl ClusterNode {
 
     fn join(&mut self) {
         let join = ClusterNote::Join { id: self.id.clone(), tag: Some(self.tag), lost_until_ms: self.lost_until_ms };
-        self.writer.note(RecordTopic::Members, &join, None);
-        self.writer.then(AfterWrite::Joined);
+        self.writer.queue_note(RecordTopic::Members, &join, None);
+        self.writer.schedule_after_write(AfterWrite::Joined);
     }
 
     /// Schedules `action` for when every record that the stream holds now has been applied. Any record sent from now on
     /// is stored after those, so concurrent callers share one heartbeat.
-    fn after_sync(&mut self, action: AfterWrite) {
+    fn schedule_after_sync(&mut self, action: AfterWrite) {
         if !self.writer.has_unsent(RecordTopic::Members) {
-            self.beat();
+            self.send_heartbeat();
         }
-        self.writer.then(action);
+        self.writer.schedule_after_write(action);
     }
 
-    fn beat(&mut self) {
-        self.beat_with(ClaimantNews::default());
+    fn send_heartbeat(&mut self) {
+        self.send_heartbeat_with(ClaimantUpdates::default());
     }
 
-    fn beat_with(&mut self, ClaimantNews { probe, connected, disconnected }: ClaimantNews) {
+    fn send_heartbeat_with(&mut self, ClaimantUpdates { probe, connected, disconnected }: ClaimantUpdates) {
         let (id, lag_ms) = (self.id.clone(), whole_ms(self.round_trip));
         let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe, connected, disconnected };
-        self.writer.note(RecordTopic::Members, &beat, None);
+        self.writer.queue_note(RecordTopic::Members, &beat, None);
     }
 
     fn on_request(&mut self, core: CoreId, request: ClusterRequest) {
@@ -244,7 +244,7 @@ impl ClusterNode {
             ClusterRequest::Publish { owner, batch, details, charge } => {
                 let receipt = batch.acknowledge;
                 self.publish(core, *batch, &details);
-                self.writer.then(AfterWrite::Acknowledge { core, owner, receipt, _charge: charge });
+                self.writer.schedule_after_write(AfterWrite::Acknowledge { core, owner, receipt, _charge: charge });
             }
             ClusterRequest::Unclaim { conn, sessions } => {
                 for session in sessions {
@@ -257,31 +257,35 @@ impl ClusterNode {
                     self.change_claim(ConnKey::new(core, conn), &session, change);
                 }
             }
-            ClusterRequest::Connected(client) => self.probe_elsewhere(&client),
+            ClusterRequest::Connected(client) => self.probe_remote_claimants(&client),
             ClusterRequest::Disconnected(client) => self.report_disconnect(client),
             ClusterRequest::Command(command) => {
                 let number = self.commands.accept(core, command);
                 if self.context.link.is_available.load(Ordering::Relaxed) {
-                    self.after_sync(AfterWrite::Query(ClaimQuery::Route(number)));
+                    self.schedule_after_sync(AfterWrite::Query(ClaimQuery::Route(number)));
                 } else {
-                    self.commands.answer(number, Err((Code::NoRoute, OUT_OF_SYNC)));
+                    self.commands.reply_to_sender(number, Err((ErrorCode::NoRoute, OUT_OF_SYNC)));
                 }
             }
-            ClusterRequest::HandedOver(command, result) => self.commands.settle(command, result, &mut self.writer),
-            ClusterRequest::Roster(query) => self.after_sync(AfterWrite::Query(ClaimQuery::Roster(core, query))),
-            ClusterRequest::Sync(fence) => self.after_sync(AfterWrite::Fence(fence)),
+            ClusterRequest::HandedOver(command, result) => {
+                self.commands.report_outcome(command, result, &mut self.writer)
+            }
+            ClusterRequest::Roster(query) => {
+                self.schedule_after_sync(AfterWrite::Query(ClaimQuery::Roster(core, query)))
+            }
+            ClusterRequest::Sync(fence) => self.schedule_after_sync(AfterWrite::Fence(fence)),
             ClusterRequest::Read(read) => drop(self.archive.send((core, *read))),
             ClusterRequest::Routes(read) => self.queries.push_back(ClaimQuery::Routes(core, read)),
             ClusterRequest::Leave => {
                 self.is_leaving = true;
-                self.writer.then(AfterWrite::Leave);
+                self.writer.schedule_after_write(AfterWrite::Leave);
             }
         }
     }
 
     /// Queues a batch. A claim precedes its event, so a consumer that sees the event can send a command in reply.
-    fn publish(&mut self, core: CoreId, owned: OwnedBatch, details: &HashMap<ConnId, ClaimDetails>) {
-        let mut askers = questions::questions_in(&owned).into_iter().peekable();
+    fn publish(&mut self, core: CoreId, owned: OwnerBatch, details: &HashMap<ConnId, ClaimDetails>) {
+        let mut askers = questions::find_questions(&owned).into_iter().peekable();
         let (batch, mut claims, mut start) = (Arc::new(owned.batch), owned.claims.iter().peekable(), 0);
         while start < batch.len() {
             let session = batch.event(start).session();
@@ -298,7 +302,7 @@ impl ClusterNode {
             let limit = claims.peek().map_or(batch.len(), |claim| claim.event as usize);
             let limit = askers.peek().map_or(limit, |(index, _)| limit.min(*index));
             let end = (start + 1..limit).find(|index| batch.event(*index).session() != session).unwrap_or(limit);
-            self.writer.events(session.map_or(RecordTopic::Agents, RecordTopic::session), &batch, start..end);
+            self.writer.queue_events(session.map_or(RecordTopic::Agents, RecordTopic::for_session), &batch, start..end);
             start = end;
         }
     }
@@ -327,7 +331,7 @@ impl ClusterNode {
             Some(ClaimQuery::Roster(core, query)) => {
                 self.context.post(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query))))
             }
-            Some(ClaimQuery::Routes(owner, read)) => self.add_routes(owner, *read),
+            Some(ClaimQuery::Routes(owner, read)) => self.add_question_routes(owner, *read),
             None => {}
         }
         if self.may_write {
@@ -341,8 +345,8 @@ impl ClusterNode {
     fn announce_claims(&mut self) {
         let Some(after) = self.view.announce_after.take_if(|_| !self.is_announcing && !self.is_leaving) else { return };
         self.is_announcing = true;
-        self.repeat_own_claims();
-        self.writer.then(AfterWrite::Announced(after));
+        self.republish_own_claims();
+        self.writer.schedule_after_write(AfterWrite::Announced(after));
     }
 
     fn on_written(&mut self, action: AfterWrite) -> ControlFlow<()> {
@@ -361,26 +365,30 @@ impl ClusterNode {
             AfterWrite::Beat(sent) => {
                 (self.idle_ticks, self.round_trip) = (Some(0), sent.elapsed());
                 self.view.beats += 1;
-                for (instance, id) in self.view.members.count_silence() {
+                for (instance, id) in self.view.members.count_missed_heartbeats() {
                     tracing::warn!(
                         relay = id,
                         "another relay in the cluster stopped responding, so commands cannot reach the agents \
                          connected to that relay"
                     );
-                    self.writer.note(RecordTopic::Members, &ClusterNote::Gone { instance }, None);
+                    self.writer.queue_note(RecordTopic::Members, &ClusterNote::Gone { instance }, None);
                 }
             }
             AfterWrite::Announced(after) => {
                 self.is_announcing = false;
                 // The new relay may have begun to read after this relay last stated its tag.
-                self.beat();
-                self.writer.note(RecordTopic::Members, &ClusterNote::Announced { after, asker: None }, None);
+                self.send_heartbeat();
+                self.writer.queue_note(RecordTopic::Members, &ClusterNote::Announced { after, asker: None }, None);
             }
             AfterWrite::Leave => {
                 // A relay whose refill reaches back to this relay's last cursors must also find their tag.
-                self.beat();
-                self.writer.note(RecordTopic::Members, &ClusterNote::Gone { instance: self.context.instance }, None);
-                self.writer.then(AfterWrite::Exit);
+                self.send_heartbeat();
+                self.writer.queue_note(
+                    RecordTopic::Members,
+                    &ClusterNote::Gone { instance: self.context.instance },
+                    None,
+                );
+                self.writer.schedule_after_write(AfterWrite::Exit);
             }
             AfterWrite::Exit => return ControlFlow::Break(()),
         }
@@ -390,7 +398,7 @@ impl ClusterNode {
     fn on_tick(&mut self) {
         self.idle_ticks = self.idle_ticks.map(|ticks| ticks + 1);
         if self.idle_ticks.take_if(|ticks| *ticks >= TICKS_PER_BEAT).is_some() && !self.is_leaving {
-            self.after_sync(AfterWrite::Beat(Instant::now()));
+            self.schedule_after_sync(AfterWrite::Beat(Instant::now()));
         }
         if let records @ 1.. = self.writer.resend_lost(self.view.sequence) {
             tracing::warn!(
@@ -399,7 +407,7 @@ impl ClusterNode {
                  check the NATS servers' logs for storage or replication errors"
             );
         }
-        let floor = self.context.catalog().floor();
+        let floor = self.context.catalog().expired_until();
         if self.view.first > 0 && std::mem::replace(&mut self.view.expired, floor) < floor {
             self.cores.broadcast(|| FeedItem::Expire(floor));
         }
@@ -408,11 +416,11 @@ impl ClusterNode {
     }
 
     /// Fails the requests whose events no longer fit in a record, before anything can confirm those requests.
-    async fn refuse_oversized(&mut self) {
+    async fn reject_oversized(&mut self) {
         let mut count = 0;
         for action in self.writer.repack_oversized(self.view.sequence) {
             if let AfterWrite::Acknowledge { core, receipt, .. } = action {
-                self.cores.refuse_oversized(*core, *receipt);
+                self.cores.reject_oversized(*core, *receipt);
                 count += 1;
             }
         }
@@ -442,7 +450,7 @@ impl ClusterNode {
         self.health.check(&self.writer, &self.view, &self.cores);
         self.context.metrics.cluster_gaps.increment();
         self.context.link.is_available.store(false, Ordering::Relaxed);
-        self.cores.dismiss_all();
+        self.cores.disconnect_all_clients();
         self.cores.drain().await;
         self.cores.broadcast(|| FeedItem::Clear);
         self.cores.drain().await;

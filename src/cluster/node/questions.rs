@@ -7,15 +7,15 @@ use std::collections::HashMap;
 
 use super::ClusterNode;
 use crate::cluster::nats::StoredRecord;
-use crate::cluster::record::{Asker, ClusterNote, RecordTopic};
+use crate::cluster::record::{ClusterNote, QuestionOrigin, RecordTopic};
 use crate::engine::service::CoreId;
 use crate::relay::Shared;
 use crate::relay::event::Event;
-use crate::relay::mail::cluster::{FeedItem, StreamRead};
+use crate::relay::mail::cluster::{FeedItem, StreamPageRequest};
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::page::{Page, PageRequest};
-use crate::relay::mail::progress::ReplayPhase;
-use crate::relay::mail::{OwnedBatch, history};
+use crate::relay::mail::read_progress::ReplayPhase;
+use crate::relay::mail::replay_page::{Page, PageRequest};
+use crate::relay::mail::{OwnerBatch, history};
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::claims::SessionClaim;
 use crate::relay::questions::rules::{REQUEST, RESPONSE};
@@ -26,7 +26,7 @@ pub(super) struct StreamQuestions {
     /// Each owner's table, while old records are indexed.
     tables: Vec<QuestionTable>,
     /// Who asks a relay's next question on a topic.
-    askers: HashMap<(u64, Option<RecordTopic>), Asker>,
+    askers: HashMap<(u64, Option<RecordTopic>), QuestionOrigin>,
 }
 
 impl StreamQuestions {
@@ -51,7 +51,7 @@ impl StreamQuestions {
     }
 
     /// Returns who asked, if the event is a question and a note has said so.
-    pub(super) fn take_asker(&mut self, from: u64, stored: &StoredRecord, event: &Event<'_>) -> Option<Asker> {
+    pub(super) fn take_asker(&mut self, from: u64, stored: &StoredRecord, event: &Event<'_>) -> Option<QuestionOrigin> {
         if !self.expects_question() || event.kind() != REQUEST {
             return None;
         }
@@ -59,13 +59,20 @@ impl StreamQuestions {
     }
 
     /// Applies an event that is too old for the owners.
-    pub(super) fn index(&mut self, shared: &Shared, from: u64, stored: &StoredRecord, event: &Event<'_>, arrival: u64) {
+    pub(super) fn index_event(
+        &mut self,
+        shared: &Shared,
+        from: u64,
+        stored: &StoredRecord,
+        event: &Event<'_>,
+        arrival: u64,
+    ) {
         let asker = self.take_asker(from, stored, event).unwrap_or_default();
         if let Some(session) = event.session()
             && let Some(table) = self.tables.get_mut(usize::from(shared.owners.owner_of(session).0))
-            && table.concerns(session, event)
+            && table.may_be_affected_by(session, event)
         {
-            table.note_time(stored.time_ms);
+            table.set_time(stored.time_ms);
             table.apply(event, arrival, asker.principal);
             if let Some(client) = &asker.client {
                 table.set_claim(session, SessionClaim::lapsed(client));
@@ -75,7 +82,7 @@ impl StreamQuestions {
 }
 
 /// Returns the index of each question in a batch, with the key of its principal.
-pub(super) fn questions_in(owned: &OwnedBatch) -> Vec<(usize, u64)> {
+pub(super) fn find_questions(owned: &OwnerBatch) -> Vec<(usize, u64)> {
     let questions = owned.batch.events().enumerate().filter(|(_, event)| event.kind() == REQUEST);
     let key_at = |index| owned.publisher(index).map_or(0, |publisher| publisher.key()).max(1);
     questions.map(|(index, _)| (index, key_at(index))).collect()
@@ -84,23 +91,27 @@ pub(super) fn questions_in(owned: &OwnedBatch) -> Vec<(usize, u64)> {
 impl ClusterNode {
     /// Writes the note that must precede a question.
     pub(super) fn announce_asker(&mut self, session: &str, principal: u64) {
-        let client = self.own_claims.client_of(session).or(self.view.claims.client_of(session));
-        let asker = Asker { principal, client: client.map(|client| client.key().to_owned()) };
-        self.writer.note(RecordTopic::session(session), &ClusterNote::Announced { after: 0, asker: Some(asker) }, None);
+        let client = self.own_claims.claiming_client(session).or(self.view.claims.claiming_client(session));
+        let asker = QuestionOrigin { principal, client: client.map(|client| client.key().to_owned()) };
+        self.writer.queue_note(
+            RecordTopic::for_session(session),
+            &ClusterNote::Announced { after: 0, asker: Some(asker) },
+            None,
+        );
     }
 
     /// Sends the owners the tables that indexing has built, if any.
-    pub(super) fn hand_over_questions(&mut self) {
+    pub(super) fn send_question_tables(&mut self) {
         for (owner, table) in (0..).map(CoreId).zip(self.view.questions.tables.drain(..)) {
             self.cores.push(owner, FeedItem::Questions(Box::new(table)));
         }
     }
 
     /// Completes an owner's page of questions with whether each can be answered, and sends it back.
-    pub(super) fn add_routes(&self, owner: CoreId, read: StreamRead) {
+    pub(super) fn add_question_routes(&self, owner: CoreId, read: StreamPageRequest) {
         let PageRequest { requester, mut progress, memory, .. } = read.request;
         if let ReplayPhase::History(query) = &mut progress.phase {
-            history::add_routes(query, |session| self.view.claims.refusal(session, RESPONSE));
+            history::add_answerability(query, |session| self.view.claims.routing_error(session, RESPONSE));
         }
         self.context.post(owner, RelayNotice::ArchivePage(read.reader, Page::new(requester, Some(progress), memory)));
     }

@@ -50,7 +50,7 @@ impl<'a> EventAttributes<'a> {
         let (mut epoch, mut seq) = (0, None);
         for member in value_at(text.trim_start(), 0).into_iter().flat_map(|event| event.members()) {
             let word = || attribute_text(member.value);
-            let number = || position_number(member.value);
+            let number = || parse_position_number(member.value);
             match &*unescape(member.name).unwrap_or_default() {
                 "id" => attrs.id = word(),
                 "source" => attrs.source = word(),
@@ -74,14 +74,14 @@ impl<'a> EventAttributes<'a> {
 
     /// Returns `time` in milliseconds since 1970, as the relay reads it, or `None` if it is not a timestamp.
     pub(super) fn time_ms(&self) -> Option<i64> {
-        timestamp::unix_ms(&self.time)
+        timestamp::parse_unix_ms(&self.time)
     }
 }
 
 impl EventPosition {
     /// Reads an object with `seq` and, optionally, `epoch`.
     pub(super) fn read(object: Value<'_>) -> Option<Self> {
-        let number = |name| object.member(name).and_then(position_number);
+        let number = |name| object.member(name).and_then(parse_position_number);
         Some(Self { epoch: number("epoch").unwrap_or(0), seq: number("seq")? })
     }
 }
@@ -102,6 +102,6 @@ pub(super) fn readable_text(value: Value<'_>) -> Cow<'_, str> {
 }
 
 /// Reads a `seq` or an `epoch` as the relay does. It may be written as `1.0`, `1e3` or `"2"`, and is rounded down.
-fn position_number(value: Value<'_>) -> Option<u64> {
-    u64::try_from(value.floor()?).ok()
+fn parse_position_number(value: Value<'_>) -> Option<u64> {
+    u64::try_from(value.to_i64_floor()?).ok()
 }

@@ -17,7 +17,7 @@ impl Backoff {
     }
 
     /// Sleeps for the next delay, plus any delay that the relay `asked` for.
-    pub(super) fn pause(&mut self, asked: Option<Duration>) {
+    pub(super) fn sleep(&mut self, asked: Option<Duration>) {
         let whole = LONGEST.min(FIRST * (1 << self.tries.min(16)));
         self.tries += 1;
         // Wait 50 to 100 % of the delay, or 50 % if randomness is unavailable.

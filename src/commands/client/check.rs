@@ -10,14 +10,14 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::attributes::EventAttributes;
-use super::compose;
 use super::error::LinkError;
+use super::event_builder;
 use super::feed::Feed;
 use super::feed::message::ServerMessage;
 use super::link::RelayLink;
 use crate::commands::connection::DEFAULT_TIMEOUT;
 use crate::commands::http::percent_encode;
-use crate::commands::terminal::printable;
+use crate::commands::terminal::escape_unprintable;
 use crate::wire::json::{ObjectWriter, value_at};
 
 const SESSION: &str = "aep-relay-check";
@@ -60,39 +60,45 @@ struct CheckRun {
 impl CheckRun {
     /// Runs the steps, stopping at the first failure.
     fn run_steps(&mut self, link: &RelayLink) -> Result<(), LinkError> {
-        self.step("discovery", || {
+        self.run_timed_step("discovery", || {
             let discovery = link.get("/.well-known/aep")?;
             value_at(&discovery, 0)
                 .map(|_| ())
-                .ok_or_else(|| failed("the response is not JSON; check that the URL points to an AEP relay"))
+                .ok_or_else(|| check_error("the response is not JSON; check that the URL points to an AEP relay"))
         })?;
         // Using the time as seq places this check's events after those of earlier checks.
         let seq = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
         // The reference relay sends a stream's response headers only with its first event, so give it one to replay.
-        self.step("publish", || publish(link, seq))?;
-        let mut stream = self.step("stream", || open(link, seq.saturating_sub(1)))?;
-        let mut socket = self.step("websocket", || {
-            let mut socket = link.socket()?;
+        self.run_timed_step("publish", || publish_test_event(link, seq))?;
+        let mut stream = self.run_timed_step("stream", || open_feed(link, seq.saturating_sub(1)))?;
+        let mut socket = self.run_timed_step("websocket", || {
+            let mut socket = link.open_websocket()?;
             socket.subscribe(&[("filter", FILTER)])?;
-            Ok(Feed::of_socket(socket))
+            Ok(Feed::from_socket(socket))
         })?;
-        let second = self.step("seen_by_stream", || {
-            let second = publish(link, seq + 1)?;
+        let second = self.run_timed_step("seen_by_stream", || {
+            let second = publish_test_event(link, seq + 1)?;
             wait_for_event(&mut stream, &second).map(|()| second)
         })?;
-        self.step("seen_by_websocket", || wait_for_event(&mut socket, &second))?;
-        self.step("resume", || wait_for_event(&mut open(link, seq)?, &second))?;
-        self.step("bad_event_refused", || match link.publish(br#"{"aep":"0.1"}"#, "application/json") {
+        self.run_timed_step("seen_by_websocket", || wait_for_event(&mut socket, &second))?;
+        self.run_timed_step("resume", || wait_for_event(&mut open_feed(link, seq)?, &second))?;
+        self.run_timed_step("bad_event_refused", || match link.publish(br#"{"aep":"0.1"}"#, "application/json") {
             Err(LinkError::Refused(refusal)) if refusal.status == 400 => Ok(()),
-            Ok(_) => Err(failed("the relay accepted an invalid test event (without an id) instead of refusing it")),
+            Ok(_) => {
+                Err(check_error("the relay accepted an invalid test event (without an id) instead of refusing it"))
+            }
             Err(error) => Err(error),
         })
     }
 
-    fn step<T>(&mut self, name: &'static str, work: impl FnOnce() -> Result<T, LinkError>) -> Result<T, LinkError> {
+    fn run_timed_step<T>(
+        &mut self,
+        name: &'static str,
+        work: impl FnOnce() -> Result<T, LinkError>,
+    ) -> Result<T, LinkError> {
         let begun = Instant::now();
         let done = work();
-        let error = done.as_ref().err().map(|error| printable(&error.to_string()).into_owned());
+        let error = done.as_ref().err().map(|error| escape_unprintable(&error.to_string()).into_owned());
         self.steps.push(CheckStep { name, took: begun.elapsed(), error });
         done
     }
@@ -112,18 +118,19 @@ impl CheckRun {
         let failed =
             self.steps.iter().find_map(|step| Some(format!("step {} failed: {}", step.name, step.error.as_ref()?)));
         let slowest = self.steps.iter().max_by_key(|step| step.took).filter(|_| status != 0);
-        let slow = slowest.map(|step| format!("step {} was too slow: {:.1} ms", step.name, ms(step.took)));
-        let summary = failed.or(slow).unwrap_or_else(|| format!("{} steps in {:.0} ms", self.steps.len(), ms(whole)));
+        let slow = slowest.map(|step| format!("step {} was too slow: {:.1} ms", step.name, to_millis(step.took)));
+        let summary =
+            failed.or(slow).unwrap_or_else(|| format!("{} steps in {:.0} ms", self.steps.len(), to_millis(whole)));
         let times = self.steps.iter().filter(|step| step.error.is_none());
         let times: Vec<String> =
-            times.map(|step| format!("{}={:.1}ms;{warn};{critical}", step.name, ms(step.took))).collect();
+            times.map(|step| format!("{}={:.1}ms;{warn};{critical}", step.name, to_millis(step.took))).collect();
         // In plugin output, the first `|` ends the message.
         let times = if times.is_empty() { String::new() } else { format!(" | {}", times.join(" ")) };
         writeln!(out, "AEP {}: {}{times}", VERDICTS[usize::from(status)], summary.replace('|', "/"))?;
         for CheckStep { name, took, error } in &self.steps {
             let sign = if error.is_some() { "✕" } else { "✓" };
             let error = error.as_deref().map(|error| format!("  {error}")).unwrap_or_default();
-            writeln!(out, "{sign} {name:<18} {:>7.1} ms{error}", ms(*took))?;
+            writeln!(out, "{sign} {name:<18} {:>7.1} ms{error}", to_millis(*took))?;
         }
         Ok(())
     }
@@ -132,7 +139,7 @@ impl CheckRun {
         for CheckStep { name, took, error } in &self.steps {
             let mut line = ObjectWriter::default();
             line.string("step", name);
-            line.raw("ms", format!("{:.1}", ms(*took)).as_bytes());
+            line.raw("ms", format!("{:.1}", to_millis(*took)).as_bytes());
             line.optional("fault", error.as_deref());
             out.write_all(&[line.finish(), b"\n".to_vec()].concat())?;
         }
@@ -140,26 +147,27 @@ impl CheckRun {
     }
 }
 
-fn ms(time: Duration) -> f64 {
+fn to_millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-fn failed(why: &str) -> LinkError {
+fn check_error(why: &str) -> LinkError {
     LinkError::Failed(why.to_owned())
 }
 
 /// Opens an event stream that resumes after `seq`, and waits for its first bytes.
-fn open(link: &RelayLink, seq: u64) -> Result<Feed, LinkError> {
+fn open_feed(link: &RelayLink, seq: u64) -> Result<Feed, LinkError> {
     let from = percent_encode(&format!(r#"[{{"session":"{SESSION}","epoch":0,"seq":{seq}}}]"#));
-    let mut feed =
-        Feed::Stream(link.stream(&format!("/stream?filter={}&from={from}", percent_encode(FILTER)), DEFAULT_TIMEOUT)?);
-    feed.wait()?;
+    let mut feed = Feed::Stream(
+        link.open_stream(&format!("/stream?filter={}&from={from}", percent_encode(FILTER)), DEFAULT_TIMEOUT)?,
+    );
+    feed.wait_for_input()?;
     Ok(feed)
 }
 
 /// Publishes a test event and returns its id.
-fn publish(link: &RelayLink, seq: u64) -> Result<String, LinkError> {
-    let (id, mut event) = compose::begin("x.aep-relay.check.canary", "aep-relay");
+fn publish_test_event(link: &RelayLink, seq: u64) -> Result<String, LinkError> {
+    let (id, mut event) = event_builder::begin_event("x.aep-relay.check.canary", "aep-relay");
     event.string("session", SESSION);
     event.number("seq", seq);
     event.string("severity", "debug");
@@ -174,9 +182,9 @@ fn wait_for_event(feed: &mut Feed, id: &str) -> Result<(), LinkError> {
                 return Ok(());
             }
         }
-        if !feed.wait()? {
-            return Err(failed("the relay ended the stream"));
+        if !feed.wait_for_input()? {
+            return Err(check_error("the relay ended the stream"));
         }
     }
-    Err(failed("the test event did not arrive; check whether a proxy buffers the stream"))
+    Err(check_error("the test event did not arrive; check whether a proxy buffers the stream"))
 }

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io::Write;
 
 use super::link::RelayLink;
-use crate::commands::terminal::printable;
+use crate::commands::terminal::escape_unprintable;
 use crate::ops::config::{Config, EraseCommand};
 use crate::wire::json::{Kind, value_at};
 
@@ -14,9 +14,9 @@ pub(in crate::commands) fn run(
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     let query: String = form_urlencoded::byte_serialize(command.session.as_bytes()).collect();
-    let answer = RelayLink::configured_or_set_up(&command.url, config).delete(&format!("/history?session={query}"))?;
+    let answer = RelayLink::from_config_or_setup(&command.url, config).delete(&format!("/history?session={query}"))?;
     let erased = value_at(&answer, 0).and_then(|answer| answer.member("erased"));
-    let session = printable(&command.session);
+    let session = escape_unprintable(&command.session);
     if erased.ok_or("the relay's answer does not say whether it erased the session")?.kind != Kind::True {
         return Err(format!("the relay has no events of the session {session}; check its name").into());
     }

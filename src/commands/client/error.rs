@@ -13,12 +13,12 @@ pub(in crate::commands) enum LinkError {
     Failed(String),
     /// The link has been silent for too long, which says nothing about the relay.
     Timeout(String),
-    Refused(RelayRefusal),
+    Refused(RelayRejection),
 }
 
 /// An error response or error frame.
 #[derive(Debug, Default)]
-pub(in crate::commands) struct RelayRefusal {
+pub(in crate::commands) struct RelayRejection {
     /// The HTTP status, or 0 for a WebSocket frame.
     pub(in crate::commands) status: u16,
     pub(in crate::commands) code: String,
@@ -26,7 +26,7 @@ pub(in crate::commands) struct RelayRefusal {
     pub(super) retry_after: Option<Duration>,
 }
 
-impl RelayRefusal {
+impl RelayRejection {
     /// Returns whether repeating the same request may succeed.
     pub(super) fn is_temporary(&self) -> bool {
         matches!(self.status, 408 | 429 | 500 | 502..=504)
@@ -39,7 +39,7 @@ impl RelayRefusal {
     }
 
     /// Parses a response body or an error frame.
-    pub(super) fn read(status: u16, text: &str) -> Self {
+    pub(super) fn parse(status: u16, text: &str) -> Self {
         let object = value_at(text.trim_start(), 0);
         let member = |name| object.and_then(|object| object.member(name));
         let word = |name| member(name).and_then(|value| value.string()).map(|word| word.into_owned());
@@ -55,7 +55,7 @@ impl RelayRefusal {
     }
 }
 
-impl fmt::Display for RelayRefusal {
+impl fmt::Display for RelayRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.status, self.code.as_str()) {
             (0, code) => f.write_str(code)?,
@@ -93,11 +93,11 @@ impl LinkError {
 
     /// Like [`Self::unreachable`], but a timeout is reported as such.
     pub(super) fn from_io(url: &RelayUrl, error: &io::Error) -> Self {
-        if is_timeout(error) { Self::no_answer(url, error) } else { Self::unreachable(url, error) }
+        if is_timeout(error) { Self::timed_out(url, error) } else { Self::unreachable(url, error) }
     }
 
     /// Describes a timeout while connecting to `url` or waiting for its response.
-    pub(super) fn no_answer(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
+    pub(super) fn timed_out(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
         Self::Timeout(Self::unreachable(url, reason).to_string())
     }
 }

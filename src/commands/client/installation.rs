@@ -52,11 +52,11 @@ impl SetupChoices {
     }
 
     pub(super) fn url(&self) -> RelayUrl {
-        RelayUrl::of_listener(&format!("127.0.0.1:{}", self.port))
+        RelayUrl::from_listen_address(&format!("127.0.0.1:{}", self.port))
     }
 
     /// Returns whether `url` names the relay of these choices.
-    pub(super) fn is_relay(&self, url: &str) -> bool {
+    pub(super) fn is_relay_url(&self, url: &str) -> bool {
         url.trim_end_matches('/').replacen("://localhost:", "://127.0.0.1:", 1) == self.url().to_string()
     }
 }

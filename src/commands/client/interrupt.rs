@@ -47,7 +47,7 @@ pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
 }
 
 /// Installs the SIGINT and SIGTERM handlers.
-pub(in crate::commands) fn install() -> io::Result<()> {
+pub(in crate::commands) fn install_signal_handlers() -> io::Result<()> {
     let again = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
         flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(&again))?;

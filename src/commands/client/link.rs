@@ -9,10 +9,10 @@ use rustls::pki_types::CertificateDer;
 use ureq::http::Response;
 use ureq::{Body, BodyReader};
 
-use super::error::{LinkError, RelayRefusal};
+use super::error::{LinkError, RelayRejection};
 use super::installation::{Installation, read_token};
 use super::socket::{CONSUMER_HELLO, RelaySocket};
-use super::stream::{MESSAGE_BYTES_MAX, SseReader};
+use super::sse_reader::{MESSAGE_BYTES_MAX, SseReader};
 use crate::commands::connection::DEFAULT_TIMEOUT;
 use crate::commands::http::{HttpClient, HttpSendError, RelayRequest};
 use crate::ops::auth::Token;
@@ -49,33 +49,33 @@ impl RelayLink {
             Some(ca) => ca.to_vec(),
             None => rustls_native_certs::load_native_certs().certs,
         };
-        let http = HttpClient::new(url.clone(), https::trusting(&roots));
+        let http = HttpClient::new(url.clone(), https::tls_config_with_roots(&roots));
         let authorization = Mutex::new(token.map(Token::authorization));
         Self { http, authorization, token_file: None, roots }
     }
 
     /// Creates a link with the token and the CAs of a client command's settings.
-    pub(super) fn configured(url: &RelayUrl, config: &Config) -> Self {
+    pub(super) fn from_config(url: &RelayUrl, config: &Config) -> Self {
         // A pipe, as in `--token-file <(command)`, can be read only once.
         let token_file = config.arguments.token_file.clone().filter(|file| file.is_file());
         Self { token_file, ..Self::new(url, config.token.as_ref(), config.tls.ca.as_deref()) }
     }
 
-    /// Like [`Self::configured`]. If the settings have no token and `url` is the relay that `setup` has installed, the
+    /// Like [`Self::from_config`]. If the settings have no token and `url` is the relay that `setup` has installed, the
     /// link sends that relay's token.
-    pub(super) fn configured_or_set_up(url: &RelayUrl, config: &Config) -> Self {
+    pub(super) fn from_config_or_setup(url: &RelayUrl, config: &Config) -> Self {
         let set_up = || {
             let installation = Installation::locate().ok()?;
-            let choices = installation.read_choices().ok()?.filter(|choices| choices.is_relay(&url.to_string()))?;
+            let choices = installation.read_choices().ok()?.filter(|choices| choices.is_relay_url(&url.to_string()))?;
             // The token goes to the relay's own address. `localhost` could reach another program on ::1.
             let link = Self::new(&choices.url(), Some(&read_token(&installation.token)?), None);
             Some(Self { token_file: Some(installation.token), ..link })
         };
-        config.token.is_none().then(set_up).flatten().unwrap_or_else(|| Self::configured(url, config))
+        config.token.is_none().then(set_up).flatten().unwrap_or_else(|| Self::from_config(url, config))
     }
 
     /// Returns a link to the same relay that sends no token.
-    pub(super) fn anonymous(&self) -> Self {
+    pub(super) fn without_token(&self) -> Self {
         Self::new(self.http.url(), None, Some(&self.roots))
     }
 
@@ -84,7 +84,10 @@ impl RelayLink {
     }
 
     /// Makes a request. After a 401, repeats it once if the token file now holds a different token.
-    fn authorized<T>(&self, request: impl Fn(Option<&str>) -> Result<T, LinkError>) -> Result<T, LinkError> {
+    fn request_with_token_retry<T>(
+        &self,
+        request: impl Fn(Option<&str>) -> Result<T, LinkError>,
+    ) -> Result<T, LinkError> {
         let sent = self.authorization().clone();
         let result = request(sent.as_deref());
         if !matches!(&result, Err(LinkError::Refused(refusal)) if refusal.status == 401) {
@@ -103,12 +106,12 @@ impl RelayLink {
 
     /// Sends a `GET` and returns the response body.
     pub(in crate::commands) fn get(&self, target: &str) -> Result<String, LinkError> {
-        self.text(self.send(RelayRequest::new("GET", target))?)
+        self.read_body(self.send(RelayRequest::new("GET", target))?)
     }
 
     /// Sends a `GET` like [`Self::get`], but fails only if the relay is silent for `read_timeout`.
-    pub(super) fn get_within(&self, target: &str, read_timeout: Duration) -> Result<String, LinkError> {
-        self.text(self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?)
+    pub(super) fn get_with_timeout(&self, target: &str, read_timeout: Duration) -> Result<String, LinkError> {
+        self.read_body(self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?)
     }
 
     /// Publishes one event or an NDJSON batch. `kind` is the media type.
@@ -117,29 +120,31 @@ impl RelayLink {
     }
 
     /// Publishes like [`Self::publish`], but fails if the relay is silent for `read_timeout`.
-    pub(super) fn publish_within(
+    pub(super) fn publish_with_timeout(
         &self,
         events: &[u8],
         kind: &str,
         read_timeout: Duration,
     ) -> Result<String, LinkError> {
         let body = Some((kind, events));
-        self.text(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/events") })?)
+        self.read_body(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/events") })?)
     }
 
     /// Sends a `POST` with the media type `kind` and returns the response body.
     pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
         let (body, read_timeout) = (Some((kind, body)), DEFAULT_TIMEOUT * 6);
-        self.text(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
+        self.read_body(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
     }
 
     /// Sends a `DELETE` and returns the response body.
     pub(super) fn delete(&self, target: &str) -> Result<String, LinkError> {
-        self.text(self.send(RelayRequest { read_timeout: DEFAULT_TIMEOUT * 6, ..RelayRequest::new("DELETE", target) })?)
+        self.read_body(
+            self.send(RelayRequest { read_timeout: DEFAULT_TIMEOUT * 6, ..RelayRequest::new("DELETE", target) })?,
+        )
     }
 
     /// Opens an SSE stream.
-    pub(in crate::commands) fn stream(
+    pub(in crate::commands) fn open_stream(
         &self,
         target: &str,
         read_timeout: Duration,
@@ -149,24 +154,30 @@ impl RelayLink {
     }
 
     /// Opens a WebSocket as a consumer.
-    pub(super) fn socket(&self) -> Result<RelaySocket, LinkError> {
-        self.socket_with(CONSUMER_HELLO)
+    pub(super) fn open_websocket(&self) -> Result<RelaySocket, LinkError> {
+        self.open_websocket_with_hello(CONSUMER_HELLO)
     }
 
     /// Opens a WebSocket with the given `hello` frame.
-    pub(super) fn socket_with(&self, hello: &str) -> Result<RelaySocket, LinkError> {
-        self.authorized(|authorization| RelaySocket::connect(self.http.url(), &self.roots, authorization, hello))
+    pub(super) fn open_websocket_with_hello(&self, hello: &str) -> Result<RelaySocket, LinkError> {
+        self.request_with_token_retry(|authorization| {
+            RelaySocket::connect(self.http.url(), &self.roots, authorization, hello)
+        })
     }
 
     /// Sends a request. Any status other than 2xx is an error.
     fn send(&self, request: RelayRequest<'_>) -> Result<Response<Body>, LinkError> {
-        self.authorized(|authorization| self.send_as(request, authorization))
+        self.request_with_token_retry(|authorization| self.send_with_authorization(request, authorization))
     }
 
-    fn send_as(&self, request: RelayRequest<'_>, authorization: Option<&str>) -> Result<Response<Body>, LinkError> {
+    fn send_with_authorization(
+        &self,
+        request: RelayRequest<'_>,
+        authorization: Option<&str>,
+    ) -> Result<Response<Body>, LinkError> {
         let mut response = self.http.send(request, authorization).map_err(|error| match error {
             HttpSendError::Invalid(error) => LinkError::Failed(error.to_string()),
-            HttpSendError::Transport(error) => self.unreachable(&error),
+            HttpSendError::Transport(error) => self.unreachable_error(&error),
         })?;
         if response.status().is_success() {
             return Ok(response);
@@ -175,23 +186,23 @@ impl RelayLink {
         let mut text = Vec::new();
         // After a read error, report the part that arrived.
         let _cut = response.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
-        let refusal = RelayRefusal::read(response.status().as_u16(), &String::from_utf8_lossy(&text));
-        Err(LinkError::Refused(RelayRefusal { retry_after: field.map(Duration::from_secs), ..refusal }))
+        let refusal = RelayRejection::parse(response.status().as_u16(), &String::from_utf8_lossy(&text));
+        Err(LinkError::Refused(RelayRejection { retry_after: field.map(Duration::from_secs), ..refusal }))
     }
 
-    fn text(&self, mut response: Response<Body>) -> Result<String, LinkError> {
+    fn read_body(&self, mut response: Response<Body>) -> Result<String, LinkError> {
         response
             .body_mut()
             .with_config()
             .limit(MESSAGE_BYTES_MAX as u64)
             .read_to_string()
-            .map_err(|error| self.unreachable(&error))
+            .map_err(|error| self.unreachable_error(&error))
     }
 
-    fn unreachable(&self, error: &ureq::Error) -> LinkError {
+    fn unreachable_error(&self, error: &ureq::Error) -> LinkError {
         match error {
             ureq::Error::Io(error) => LinkError::from_io(self.http.url(), error),
-            ureq::Error::Timeout(_) => LinkError::no_answer(self.http.url(), error),
+            ureq::Error::Timeout(_) => LinkError::timed_out(self.http.url(), error),
             error => LinkError::unreachable(self.http.url(), error),
         }
     }

@@ -2,52 +2,52 @@
 //! `doctor`) and the simulated agents of `demo`.
 //!
 //! They use only the wire protocol in `docs/reference/protocol-activity.md`, so they work with any AEP relay. `link.rs`
-//! and `socket.rs` connect over HTTP and WebSocket. `stream.rs`, `feed/` and `attributes.rs` parse what arrives, and
-//! `show.rs` formats events. Each command has its own module.
+//! and `socket.rs` connect over HTTP and WebSocket. `sse_reader.rs`, `feed/` and `attributes.rs` parse what arrives, and
+//! `output.rs` formats events. Each command has its own module.
 //!
 //! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
 
 mod attributes;
 mod backoff;
 mod check;
-mod compose;
 mod demo;
 pub(super) mod erase;
 pub(super) mod error;
+mod event_builder;
 mod feed;
 pub(super) mod hook;
 mod installation;
 pub(super) mod interrupt;
 pub(super) mod link;
 pub(super) mod notify;
+pub(super) mod output;
 mod publish;
 mod question_pages;
 pub(super) mod questions;
 mod roster;
 mod send;
 pub(super) mod setup;
-pub(super) mod show;
 mod socket;
-mod stream;
+mod sse_reader;
 mod tail;
 mod user_files;
 
 use std::error::Error;
 use std::io::{self, Write};
 
-use super::terminal::printable;
+use super::terminal::escape_unprintable;
 use crate::ops::auth::Token;
 use crate::ops::config::{ClientAction, ClientCommand, Config};
 use crate::ops::relay_url::RelayUrl;
 pub(super) use installation::new_token;
 use link::RelayLink;
-use show::OutputFormat;
+use output::OutputFormat;
 
 /// Runs a client command and returns its exit status.
 pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
-    interrupt::install()?;
-    let link = RelayLink::configured_or_set_up(&command.url, config);
-    let format = OutputFormat::to_stdout(command.json, command.colorless);
+    interrupt::install_signal_handlers()?;
+    let link = RelayLink::from_config_or_setup(&command.url, config);
+    let format = OutputFormat::for_stdout(command.json, command.colorless);
     match &command.action {
         ClientAction::Tail(args) => tail::run(&link, args, &config.arguments, format, out),
         ClientAction::Publish(publication) => {
@@ -65,6 +65,6 @@ pub(super) fn start_demo_agents(url: &RelayUrl, token: &Token) -> Result<(), Box
 }
 
 /// Prints a line on standard error.
-pub(super) fn notice(text: &str) {
-    let _unread = writeln!(io::stderr(), "aep-relay: {}", printable(text));
+pub(super) fn print_notice(text: &str) {
+    let _unread = writeln!(io::stderr(), "aep-relay: {}", escape_unprintable(text));
 }

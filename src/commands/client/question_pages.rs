@@ -8,7 +8,7 @@ use crate::wire::json::{Kind, Value, value_at};
 /// Maximum questions per page.
 const PAGE_ITEMS_MAX: usize = 1000;
 
-/// Explains a list that [`QuestionPage::read`] did not find.
+/// Explains a list that [`QuestionPage::fetch`] did not find.
 pub(super) const NO_ROUTE: &str = "the relay does not list open questions; it must be an aep-relay after version \
                                    0.4.0, and a proxy in front of it must forward /questions";
 
@@ -36,9 +36,12 @@ pub(super) struct QuestionPage {
 
 impl QuestionPage {
     /// Requests the first page, or the one at `before`. Returns `None` if the relay or its proxy lacks the route.
-    pub(super) fn read(subscription: &TailSubscription<'_>, before: Option<&str>) -> Result<Option<Self>, LinkError> {
+    pub(super) fn fetch(subscription: &TailSubscription<'_>, before: Option<&str>) -> Result<Option<Self>, LinkError> {
         let before = before.map(|before| format!("&before={}", percent_encode(before))).unwrap_or_default();
-        match subscription.link.get(&format!("/questions?{}&limit={PAGE_ITEMS_MAX}{before}", subscription.query())) {
+        match subscription
+            .link
+            .get(&format!("/questions?{}&limit={PAGE_ITEMS_MAX}{before}", subscription.query_string()))
+        {
             Ok(text) => Ok(Self::parse(&text)),
             // Only the relay's own refusals have a code.
             Err(LinkError::Refused(refusal))
@@ -56,9 +59,9 @@ impl QuestionPage {
         let items = page.member("questions").filter(|list| list.kind == Kind::Array)?;
         Some(Self {
             questions: items.elements().map(ListedQuestion::parse).collect::<Option<_>>()?,
-            next: string(page, "next"),
-            cursor: string(page, "cursor")?,
-            is_incomplete: is_true(page, "incomplete"),
+            next: string_member(page, "next"),
+            cursor: string_member(page, "cursor")?,
+            is_incomplete: is_member_true(page, "incomplete"),
         })
     }
 }
@@ -75,16 +78,16 @@ impl ListedQuestion {
             json: item.text.to_owned(),
             request: item.member("event")?.text.to_owned(),
             updates: updates.map(|event| event.text.to_owned()).collect(),
-            reason: (!is_true(item, "answerable")).then(|| string(item, "reason").unwrap_or_default()),
-            is_truncated: is_true(item, "truncated"),
+            reason: (!is_member_true(item, "answerable")).then(|| string_member(item, "reason").unwrap_or_default()),
+            is_truncated: is_member_true(item, "truncated"),
         })
     }
 }
 
-fn string(object: Value<'_>, name: &str) -> Option<String> {
+fn string_member(object: Value<'_>, name: &str) -> Option<String> {
     Some(object.member(name)?.string()?.into_owned())
 }
 
-fn is_true(object: Value<'_>, name: &str) -> bool {
+fn is_member_true(object: Value<'_>, name: &str) -> bool {
     object.member(name).is_some_and(|value| value.kind == Kind::True)
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::attributes::EventAttributes;
 use super::link::RelayLink;
+use super::output::{self, OutputFormat, format_duration};
 use super::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
-use super::show::{self, OutputFormat, format_duration};
 use super::tail::subscription::TailSubscription;
-use super::{interrupt, notice};
+use super::{interrupt, print_notice};
 use crate::commands::table::TextTable;
 use crate::ops::clock::now_ms;
 use crate::ops::config::{Config, QuestionsCommand};
@@ -24,17 +24,17 @@ pub(in crate::commands) fn run(
     config: &Config,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
-    interrupt::install()?;
-    let link = RelayLink::configured_or_set_up(&command.url, config);
+    interrupt::install_signal_handlers()?;
+    let link = RelayLink::from_config_or_setup(&command.url, config);
     let subscription = TailSubscription::new(&link, &command.selection)?;
-    let format = OutputFormat::to_stdout(command.json, true);
+    let format = OutputFormat::for_stdout(command.json, true);
     let mut table = TextTable::new(HEAD);
     let mut before = None;
     let mut is_incomplete = false;
     loop {
-        let page = QuestionPage::read(&subscription, before.as_deref())?.ok_or(NO_ROUTE)?;
+        let page = QuestionPage::fetch(&subscription, before.as_deref())?.ok_or(NO_ROUTE)?;
         if format == OutputFormat::Json {
-            page.questions.iter().try_for_each(|question| show::json_line(out, &question.json))?;
+            page.questions.iter().try_for_each(|question| output::print_json_line(out, &question.json))?;
         } else {
             write_rows(out, &mut table, &page.questions)?;
         }
@@ -46,7 +46,7 @@ pub(in crate::commands) fn run(
         }
     }
     if is_incomplete {
-        notice("the list may be incomplete, because the relay had more open questions than it can keep");
+        print_notice("the list may be incomplete, because the relay had more open questions than it can keep");
     }
     Ok(0)
 }
@@ -57,7 +57,7 @@ fn write_rows(
     table: &mut TextTable<{ HEAD.len() }>,
     questions: &[ListedQuestion],
 ) -> io::Result<()> {
-    let text = table.page(questions.iter().map(cells));
+    let text = table.format_page(questions.iter().map(question_cells));
     let lines: Vec<&str> = text.lines().collect();
     let (headings, rows) = lines.split_at(lines.len() - questions.len());
     headings.iter().try_for_each(|line| writeln!(out, "{line}"))?;
@@ -66,30 +66,30 @@ fn write_rows(
         let summary = if question.is_truncated {
             "(too large to list; read it with `aep-relay tail --session SESSION --no-follow`)".to_owned()
         } else {
-            show::summary(&attrs)
+            output::summarize_payload(&attrs)
         };
         writeln!(out, "{row}")?;
         if !summary.is_empty() {
             writeln!(out, "{:INDENT$}{summary}", "")?;
         }
-        show::question_details(out, &attrs, INDENT)?;
+        output::print_question_details(out, &attrs, INDENT)?;
     }
     Ok(())
 }
 
-fn cells(question: &ListedQuestion) -> [String; HEAD.len()] {
+fn question_cells(question: &ListedQuestion) -> [String; HEAD.len()] {
     let attrs = EventAttributes::read(&question.request);
-    let asked_ms = timestamp::zoned_unix_ms(&attrs.time).and_then(|time| u64::try_from(time).ok());
+    let asked_ms = timestamp::parse_zoned_unix_ms(&attrs.time).and_then(|time| u64::try_from(time).ok());
     let age = asked_ms.map(|time| Duration::from_millis(now_ms().saturating_sub(time)));
     let age = age.map_or_else(|| "-".to_owned(), |age| format_duration(age.as_secs_f64() * 1000.0));
     let answerable = match question.reason.as_deref() {
         None => "yes".to_owned(),
-        Some(reason) => format!("no: {}", explanation(reason)),
+        Some(reason) => format!("no: {}", explain_reason(reason)),
     };
     [attrs.session.into_owned(), attrs.id.into_owned(), attrs.agent.into_owned(), age, answerable]
 }
 
-fn explanation(reason: &str) -> &str {
+fn explain_reason(reason: &str) -> &str {
     match reason {
         "terminal" => "it waits in the agent's terminal",
         "unauthorized" => "answers need a token that may send commands",

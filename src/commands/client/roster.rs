@@ -4,32 +4,32 @@ use std::error::Error;
 use std::io::Write;
 
 use super::link::RelayLink;
-use super::notice;
-use super::show::OutputFormat;
+use super::output::OutputFormat;
+use super::print_notice;
 use crate::commands::table::TextTable;
 use crate::wire::json::{Value, value_at};
 
 const HEAD: [&str; 4] = ["SESSION", "AGENT", "INSTANCE", "ACCEPTS"];
 
 pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
-    let mut socket = link.socket()?;
+    let mut socket = link.open_websocket()?;
     socket.send(r#"{"type":"roster","id":"roster"}"#)?;
     let answer = socket.expect_frame("roster")?;
     let roster = value_at(&answer, 0).ok_or("the relay's list of agents is not valid JSON")?;
     let entries = || roster.member("entries").into_iter().flat_map(|entries| entries.elements());
     let text = match format {
         OutputFormat::Json => entries().map(|entry| format!("{}\n", entry.text)).collect(),
-        OutputFormat::Readable { .. } => TextTable::new(HEAD).page(entries().map(cells)),
+        OutputFormat::Readable { .. } => TextTable::new(HEAD).format_page(entries().map(roster_cells)),
     };
     out.write_all(text.as_bytes())?;
     out.flush()?;
     if roster.member("truncated").is_some() {
-        notice("the list of agents is incomplete because it exceeds the relay's size limit");
+        print_notice("the list of agents is incomplete because it exceeds the relay's size limit");
     }
     Ok(0)
 }
 
-fn cells(entry: Value<'_>) -> [String; HEAD.len()] {
+fn roster_cells(entry: Value<'_>) -> [String; HEAD.len()] {
     let word = |value: Option<Value<'_>>| value.and_then(Value::string_lossy).unwrap_or_default().into_owned();
     let accepts = entry.member("control").and_then(|control| control.member("accepts"));
     let accepts: Vec<String> =

@@ -5,33 +5,33 @@ use std::io::Write;
 use std::time::Instant;
 
 use super::attributes::EventAttributes;
-use super::compose;
-use super::error::{LinkError, RelayRefusal};
+use super::error::{LinkError, RelayRejection};
+use super::event_builder;
 use super::link::RelayLink;
-use super::show::{OutputFormat, format_duration};
-use crate::ops::config::Steering;
+use super::output::{OutputFormat, format_duration};
+use crate::ops::config::SendArgs;
 use crate::wire::json::{Kind, ObjectWriter, Value};
 
 /// Sends the command and prints the acknowledgement that names it as its cause. A rejection is status 1.
 pub(super) fn run(
     link: &RelayLink,
-    steering: &Steering,
+    steering: &SendArgs,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
-    let Steering { session, kind, attributes, wait, .. } = steering;
-    let (id, mut command) = compose::begin(kind, "aep-relay");
+    let SendArgs { session, kind, attributes, wait, .. } = steering;
+    let (id, mut command) = event_builder::begin_event(kind, "aep-relay");
     command.string("session", session);
-    let data = payload(steering)?;
-    if may_contain_text(compose::object_argument("--data", data.as_deref().unwrap_or("{}"))?) {
+    let data = build_payload(steering)?;
+    if may_contain_text(event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?) {
         // Nothing redacts what the user typed. Marking it `full` lets capture ceilings hide it from subscribers.
         command.string("capture", "full");
     }
-    let command = compose::finish(command, attributes, None, data.as_deref())?;
+    let command = event_builder::finish_event(command, attributes, None, data.as_deref())?;
     let mut filter = ObjectWriter::default();
     filter.string("session", session);
     filter.raw("type", br#"["control.accepted","control.rejected"]"#);
-    let mut socket = link.socket()?;
+    let mut socket = link.open_websocket()?;
     socket.subscribe(&[("filter", &String::from_utf8(filter.finish())?)])?;
     socket.send(&command)?;
     let end = Instant::now() + *wait;
@@ -40,10 +40,10 @@ pub(super) fn run(
         let attrs = EventAttributes::read(&message);
         // The command is the only request in flight, so any error frame refers to it.
         if attrs.kind == "error" {
-            return Err(LinkError::Refused(RelayRefusal::read(0, &message)).into());
+            return Err(LinkError::Refused(RelayRejection::parse(0, &message)).into());
         }
         if attrs.cause == id {
-            format.event(out, &message, &attrs)?;
+            format.print_event(out, &message, &attrs)?;
             out.flush()?;
             return Ok(u8::from(attrs.kind != "control.accepted"));
         }
@@ -54,8 +54,8 @@ pub(super) fn run(
 }
 
 /// Returns the command's `data`, checked against its schema. Adds the scope that `control.cancel` requires.
-fn payload(Steering { kind, attributes, data, .. }: &Steering) -> Result<Option<String>, String> {
-    let given = compose::object_argument("--data", data.as_deref().unwrap_or("{}"))?;
+fn build_payload(SendArgs { kind, attributes, data, .. }: &SendArgs) -> Result<Option<String>, String> {
+    let given = event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?;
     let has = |flag: &str| attributes.iter().any(|(name, _)| *name == flag);
     match kind.as_str() {
         "control.cancel" => {

@@ -20,9 +20,9 @@ use tungstenite::protocol::WebSocketConfig;
 use tungstenite::stream::MaybeTlsStream;
 use tungstenite::{Bytes, Connector, Message, Utf8Bytes, WebSocket, client_tls_with_config};
 
-use super::error::{LinkError, RelayRefusal, is_timeout};
-use super::stream::MESSAGE_BYTES_MAX;
-use crate::commands::connection::{DEFAULT_TIMEOUT, connect_tcp, connect_unix, ignore_closed};
+use super::error::{LinkError, RelayRejection, is_timeout};
+use super::sse_reader::MESSAGE_BYTES_MAX;
+use crate::commands::connection::{DEFAULT_TIMEOUT, connect_tcp, connect_unix, ignore_peer_closed_error};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{ObjectWriter, value_at};
 
@@ -95,13 +95,14 @@ impl RelaySocket {
         }
         let stream = match url.socket() {
             Some(path) => connect_unix(path),
-            None => resolve(request.uri(), if url.is_secure() { 443 } else { 80 })
+            None => resolve_host(request.uri(), if url.is_secure() { 443 } else { 80 })
                 .and_then(|addresses| connect_tcp(&addresses, DEFAULT_TIMEOUT)),
         };
         let stream = stream.map_err(|error| LinkError::from_io(url, &error))?;
         let connection = stream.try_clone().map_err(|error| failed(&error))?;
-        ignore_closed(connection.set_read_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
-        ignore_closed(connection.set_write_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
+        ignore_peer_closed_error(connection.set_read_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
+        ignore_peer_closed_error(connection.set_write_timeout(Some(DEFAULT_TIMEOUT)))
+            .map_err(|error| failed(&error))?;
         let bounds = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(None);
         let mut trusted = RootCertStore::empty();
         trusted.add_parsable_certificates(roots.iter().cloned());
@@ -120,11 +121,11 @@ impl RelaySocket {
         let (socket, _) = handshake.map_err(|error| match error {
             HandshakeError::Failure(Error::Http(answer)) => {
                 let text = answer.body().as_deref().map(String::from_utf8_lossy).unwrap_or_default();
-                LinkError::Refused(RelayRefusal::read(answer.status().as_u16(), &text))
+                LinkError::Refused(RelayRejection::parse(answer.status().as_u16(), &text))
             }
-            HandshakeError::Failure(Error::Io(cause)) if is_timeout(&cause) => LinkError::no_answer(url, &cause),
+            HandshakeError::Failure(Error::Io(cause)) if is_timeout(&cause) => LinkError::timed_out(url, &cause),
             HandshakeError::Failure(error) => failed(&error),
-            HandshakeError::Interrupted(_) => LinkError::no_answer(url, &"the WebSocket handshake timed out"),
+            HandshakeError::Interrupted(_) => LinkError::timed_out(url, &"the WebSocket handshake timed out"),
         })?;
         let mut this = Self { socket, connection, has_read, next_ping: Instant::now() + PING_INTERVAL, dead_at: None };
         this.send(hello)?;
@@ -155,7 +156,7 @@ impl RelaySocket {
                 .receive(DEFAULT_TIMEOUT)?
                 .ok_or_else(|| LinkError::Failed("the relay closed the connection".to_owned()))?;
             match value_at(&text, 0).and_then(|frame| frame.member("type")?.string()).as_deref() {
-                Some("error") => return Err(LinkError::Refused(RelayRefusal::read(0, &text))),
+                Some("error") => return Err(LinkError::Refused(RelayRejection::parse(0, &text))),
                 Some(found) if found == kind => return Ok(text),
                 _ => {}
             }
@@ -166,7 +167,7 @@ impl RelaySocket {
     /// `read_timeout`. Sends no pings, because their pongs would extend the wait.
     fn receive(&mut self, read_timeout: Duration) -> Result<Option<Utf8Bytes>, LinkError> {
         loop {
-            match self.read_within(read_timeout) {
+            match self.read_with_timeout(read_timeout) {
                 Ok(SocketInput::Message(text)) => return Ok(Some(text)),
                 Ok(SocketInput::Incomplete) => {}
                 Ok(SocketInput::TimedOut) => return Err(connection_error(&Error::Io(ErrorKind::TimedOut.into()))),
@@ -177,9 +178,9 @@ impl RelaySocket {
     }
 
     /// Returns the next message, or `None` if the relay has closed the connection. Fails if the link is dead.
-    pub(super) fn wait(&mut self) -> Result<Option<Utf8Bytes>, LinkError> {
+    pub(super) fn wait_for_message(&mut self) -> Result<Option<Utf8Bytes>, LinkError> {
         loop {
-            match self.read_checking_link(PING_INTERVAL) {
+            match self.read_with_liveness_check(PING_INTERVAL) {
                 Ok(SocketInput::Message(text)) => return Ok(Some(text)),
                 Ok(_) => {}
                 Err(Error::ConnectionClosed | Error::AlreadyClosed) => return Ok(None),
@@ -192,7 +193,7 @@ impl RelaySocket {
     pub(super) fn receive_until(&mut self, deadline: Instant) -> Result<Option<Utf8Bytes>, LinkError> {
         while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
             if let SocketInput::Message(text) =
-                self.read_checking_link(left).map_err(|error| connection_error(&error))?
+                self.read_with_liveness_check(left).map_err(|error| connection_error(&error))?
             {
                 return Ok(Some(text));
             }
@@ -201,11 +202,11 @@ impl RelaySocket {
     }
 
     /// Reads once, for at most `timeout`. Fails if a ping has gone unanswered for too long.
-    fn read_checking_link(&mut self, timeout: Duration) -> Result<SocketInput, Error> {
+    fn read_with_liveness_check(&mut self, timeout: Duration) -> Result<SocketInput, Error> {
         self.ping_if_due();
         let due = self.dead_at.map_or(self.next_ping, |dead_at| dead_at.min(self.next_ping));
         // Reading comes first, because the pong may have arrived while the caller was busy or suspended.
-        match self.read_within(timeout.min(due.saturating_duration_since(Instant::now())))? {
+        match self.read_with_timeout(timeout.min(due.saturating_duration_since(Instant::now())))? {
             SocketInput::TimedOut if self.dead_at.is_some_and(|dead_at| Instant::now() >= dead_at) => {
                 Err(Error::Io(ErrorKind::TimedOut.into()))
             }
@@ -222,8 +223,8 @@ impl RelaySocket {
         }
     }
 
-    fn read_within(&mut self, timeout: Duration) -> Result<SocketInput, Error> {
-        ignore_closed(self.connection.set_read_timeout(Some(timeout.max(Duration::from_millis(1)))))?;
+    fn read_with_timeout(&mut self, timeout: Duration) -> Result<SocketInput, Error> {
+        ignore_peer_closed_error(self.connection.set_read_timeout(Some(timeout.max(Duration::from_millis(1)))))?;
         self.read()
     }
 
@@ -271,7 +272,7 @@ impl RelaySocket {
 }
 
 /// Returns the addresses of the host. `port` applies if the URI has none.
-fn resolve(uri: &Uri, port: u16) -> io::Result<Vec<SocketAddr>> {
+fn resolve_host(uri: &Uri, port: u16) -> io::Result<Vec<SocketAddr>> {
     let host = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(port));
     Ok(host.to_socket_addrs()?.collect())
 }

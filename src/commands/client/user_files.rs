@@ -42,7 +42,7 @@ pub(super) fn create_directory(path: &Path) -> io::Result<()> {
 
 /// Replaces a file atomically, following a symbolic link. Without a `mode`, the file keeps its permissions, and a new
 /// one is private.
-pub(super) fn replace(path: &Path, text: &str, mode: Option<u32>) -> io::Result<()> {
+pub(super) fn replace_atomically(path: &Path, text: &str, mode: Option<u32>) -> io::Result<()> {
     let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
     path.parent().map_or(Ok(()), create_directory)?;
     let next = path.with_added_extension(format!("{}.next", process::id()));
@@ -59,23 +59,23 @@ pub(super) fn replace(path: &Path, text: &str, mode: Option<u32>) -> io::Result<
 }
 
 /// Returns a path as absolute text, for a command line or a service file.
-pub(super) fn path_text(path: &Path) -> io::Result<String> {
+pub(super) fn absolute_path_string(path: &Path) -> io::Result<String> {
     let text = path::absolute(path)?.into_os_string().into_string();
     text.map_err(|path| io::Error::other(format!("the path {} is not UTF-8", path.display())))
 }
 
 /// Returns an absolute path as one word of a shell command.
-pub(super) fn shell_path(path: &Path) -> io::Result<String> {
-    path_text(path).map(|text| shell_word(&text))
+pub(super) fn shell_quote_path(path: &Path) -> io::Result<String> {
+    absolute_path_string(path).map(|text| shell_quote(&text))
 }
 
-pub(super) fn shell_word(word: &str) -> String {
+pub(super) fn shell_quote(word: &str) -> String {
     if !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(&byte)) {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-pub(super) fn shell_line(words: &[String]) -> String {
-    words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
+pub(super) fn shell_join(words: &[String]) -> String {
+    words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
 }

@@ -1,10 +1,10 @@
 //! The `aep-relay dlq` commands.
 //!
-//! They use a running relay's API (`relay.rs`) or read the database (`stored.rs`). Both return pages in the API's
+//! They use a running relay's API (`relay.rs`) or read the database (`database.rs`). Both return pages in the API's
 //! format.
 
+mod database;
 mod relay;
-mod stored;
 
 use std::error::Error;
 use std::fmt;
@@ -16,30 +16,30 @@ use crate::server::session_store;
 use crate::store::leased::OfflineStore;
 use crate::store::{OpenStore, StoreError};
 use crate::wire::json::{Value, value_at};
-use relay::RunningRelay;
-use stored::{FileLetters, PostgresLetters};
+use database::{PostgresDeadLetters, SqliteDeadLetters};
+use relay::DeadLetterClient;
 
 const PAGE_RECORDS_MAX: u64 = 1000;
 
 const LETTER_HEAD: [&str; 7] = ["ID", "FAILED AT", "SESSION", "EVENT", "TYPE", "ATTEMPTS", "ERROR"];
 
-type LetterTable = TextTable<{ LETTER_HEAD.len() }>;
+type DeadLetterTable = TextTable<{ LETTER_HEAD.len() }>;
 
 /// An error that concerns one dead letter only, so a bulk command continues with the others.
 #[derive(Debug)]
-struct LetterRefused(String);
+struct DeadLetterError(String);
 
-impl fmt::Display for LetterRefused {
+impl fmt::Display for DeadLetterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl Error for LetterRefused {}
+impl Error for DeadLetterError {}
 
 /// Selects dead letters. `None` matches every tenant or session.
 #[derive(Debug, Clone, Copy, Default)]
-struct LetterFilter<'a> {
+struct DeadLetterFilter<'a> {
     tenant: Option<&'a str>,
     session: Option<&'a str>,
 }
@@ -47,7 +47,7 @@ struct LetterFilter<'a> {
 /// A running relay, or its database.
 trait DeadLetterSource {
     /// Returns up to `limit` records with ids above `after`, in the format of `GET /aep/api/dlq`.
-    fn page(&self, filter: LetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>>;
+    fn read_page(&self, filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>>;
 
     /// Delivers a dead letter again, to its own session or to all matching tracked subscriptions.
     fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>>;
@@ -56,23 +56,23 @@ trait DeadLetterSource {
 }
 
 pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let mut source = open(config)?;
+    let mut source = open_source(config)?;
     match command {
         DeadLetterCommand::List { tenant, limit, json } => {
             let shown = if *json { None } else { Some(TextTable::new(LETTER_HEAD)) };
             let filter =
-                LetterFilter { tenant: tenant.as_deref(), session: config.arguments.listed_session.as_deref() };
+                DeadLetterFilter { tenant: tenant.as_deref(), session: config.arguments.listed_session.as_deref() };
             list(&*source, filter, limit.unwrap_or(u64::MAX), shown, out)
         }
         DeadLetterCommand::Show(id) => show(&*source, id, out),
         DeadLetterCommand::Redrive(id) => source.redrive(id, false),
         DeadLetterCommand::RedriveToAll(id) => source.redrive(id, true),
         DeadLetterCommand::RedriveSession { session, tenant, to_all } => {
-            let ids = ids_of(&*source, session, tenant.as_deref())?;
+            let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
             apply_to_each(&ids, "redriven", out, |id| source.redrive(id, *to_all))
         }
         DeadLetterCommand::DropSession { session, tenant } => {
-            let ids = ids_of(&*source, session, tenant.as_deref())?;
+            let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
             apply_to_each(&ids, "dropped", out, |id| source.delete(id))
         }
         DeadLetterCommand::Drop(id) => source.delete(id),
@@ -80,30 +80,36 @@ pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Wr
 }
 
 /// Chooses where the dead letters come from: `--url`, the store in PostgreSQL, or the data directory.
-fn open(config: &Config) -> Result<Box<dyn DeadLetterSource>, Box<dyn Error>> {
+fn open_source(config: &Config) -> Result<Box<dyn DeadLetterSource>, Box<dyn Error>> {
     let token = config.token.as_ref();
     if let Some(url) = &config.arguments.relay_url {
-        return Ok(Box::new(RunningRelay::at(url.clone(), token)));
+        return Ok(Box::new(DeadLetterClient::from_url(url.clone(), token)));
     }
     if let Some(location) = session_store(config) {
-        let mut store = OfflineStore::existing(&location)?;
-        let active = store.active_address()?.map(|address| RunningRelay::new(&address, token));
-        return Ok(Box::new(PostgresLetters { store: store.into(), active }));
+        let mut store = OfflineStore::open_existing(&location)?;
+        let active = store.active_address()?.map(|address| DeadLetterClient::new(&address, token));
+        return Ok(Box::new(PostgresDeadLetters { store: store.into(), active }));
     }
     match OpenStore::existing(&config.data_dir) {
-        Ok(store) => Ok(Box::new(FileLetters(store))),
-        Err(StoreError::Locked(_, address)) if !address.is_empty() => Ok(Box::new(RunningRelay::new(&address, token))),
+        Ok(store) => Ok(Box::new(SqliteDeadLetters(store))),
+        Err(StoreError::Locked(_, address)) if !address.is_empty() => {
+            Ok(Box::new(DeadLetterClient::new(&address, token)))
+        }
         Err(error) => Err(error.into()),
     }
 }
 
 /// Collects the ids of a session's dead letters. A redriven event may fail again, so the list is fixed beforehand.
-fn ids_of(source: &dyn DeadLetterSource, session: &str, tenant: Option<&str>) -> Result<Vec<String>, Box<dyn Error>> {
+fn collect_session_ids(
+    source: &dyn DeadLetterSource,
+    session: &str,
+    tenant: Option<&str>,
+) -> Result<Vec<String>, Box<dyn Error>> {
     let text = |value: Value<'_>, name: &str| Some(value.member(name)?.string()?.into_owned());
     let (mut ids, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
-        let page = source.page(LetterFilter { tenant, session: Some(session) }, &after, PAGE_RECORDS_MAX)?;
-        let page = object(&page)?;
+        let page = source.read_page(DeadLetterFilter { tenant, session: Some(session) }, &after, PAGE_RECORDS_MAX)?;
+        let page = parse_page(&page)?;
         let records = page.member("records").into_iter().flat_map(|list| list.elements());
         // An older relay ignores the session filter.
         let own = records.filter(|record| text(*record, "session_id").as_deref() == Some(session));
@@ -127,7 +133,7 @@ fn apply_to_each(
             continue;
         };
         failure = Some(format!("{id} failed: {error}"));
-        if !error.is::<LetterRefused>() {
+        if !error.is::<DeadLetterError>() {
             break;
         }
     }
@@ -141,18 +147,18 @@ fn apply_to_each(
 /// Prints up to `limit` records, in `table` or else as JSON lines.
 fn list(
     source: &dyn DeadLetterSource,
-    filter: LetterFilter<'_>,
+    filter: DeadLetterFilter<'_>,
     mut limit: u64,
-    mut table: Option<LetterTable>,
+    mut table: Option<DeadLetterTable>,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
     let mut after = String::new();
     while limit > 0 {
-        let page = source.page(filter, &after, limit.min(PAGE_RECORDS_MAX))?;
-        let page = object(&page)?;
+        let page = source.read_page(filter, &after, limit.min(PAGE_RECORDS_MAX))?;
+        let page = parse_page(&page)?;
         let records: Vec<Value<'_>> = page.member("records").into_iter().flat_map(|list| list.elements()).collect();
         let text = match &mut table {
-            Some(table) => table.page(records.iter().copied().map(cells)),
+            Some(table) => table.format_page(records.iter().copied().map(record_cells)),
             None => records.iter().map(|record| format!("{}\n", record.text)).collect(),
         };
         out.write_all(text.as_bytes())?;
@@ -165,7 +171,7 @@ fn list(
     Ok(out.flush()?)
 }
 
-fn cells(record: Value<'_>) -> [String; LETTER_HEAD.len()] {
+fn record_cells(record: Value<'_>) -> [String; LETTER_HEAD.len()] {
     let text = |value: Option<Value<'_>>| {
         value.and_then(|value| value.string().or(Some(value.text.into()))).unwrap_or_default().into_owned()
     };
@@ -187,15 +193,15 @@ fn show(source: &dyn DeadLetterSource, id: &str, out: &mut dyn Write) -> Result<
     if let Some(last) = before.pop() {
         before.extend((char::MIN..last).next_back());
     }
-    let page = source.page(LetterFilter::default(), &before, 1)?;
-    let record = object(&page)?.member("records").and_then(|records| records.elements().next());
+    let page = source.read_page(DeadLetterFilter::default(), &before, 1)?;
+    let record = parse_page(&page)?.member("records").and_then(|records| records.elements().next());
     let record = record.filter(|record| record.member("id").and_then(Value::string).is_some_and(|found| found == id));
     writeln!(out, "{}", record.ok_or("no such dead letter")?.text)?;
     Ok(out.flush()?)
 }
 
 /// Reads a page of dead letters without validating it, because its events may already be nested to the depth limit.
-fn object(page: &[u8]) -> Result<Value<'_>, Box<dyn Error>> {
+fn parse_page(page: &[u8]) -> Result<Value<'_>, Box<dyn Error>> {
     const NOT_A_LIST: &str = "the response is not a list of dead letters; check that the relay is still running";
     Ok(value_at(std::str::from_utf8(page)?, 0).ok_or(NOT_A_LIST)?)
 }
@@ -205,10 +211,10 @@ mod tests {
     use super::*;
 
     /// Serves these ids in pages of two.
-    struct Letters(&'static [&'static str]);
+    struct FakeDeadLetters(&'static [&'static str]);
 
-    impl DeadLetterSource for Letters {
-        fn page(&self, filter: LetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
+    impl DeadLetterSource for FakeDeadLetters {
+        fn read_page(&self, filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
             assert!(filter.tenant.is_none() && (1..=PAGE_RECORDS_MAX).contains(&limit));
             let mut rest = self.0.iter().filter(|id| **id > after);
             let page: Vec<&&str> = rest.by_ref().take(usize::try_from(limit.min(2))?).collect();
@@ -226,20 +232,20 @@ mod tests {
         }
     }
 
-    const LETTERS: Letters = Letters(&["dl_09", "dl_0a", "dl_0b", "dl_10", "dl_1f"]);
+    const LETTERS: FakeDeadLetters = FakeDeadLetters(&["dl_09", "dl_0a", "dl_0b", "dl_10", "dl_1f"]);
 
     #[test]
     fn list_reads_pages_until_the_end_or_the_limit() {
-        let listed = |letters: &Letters, limit| {
+        let listed = |letters: &FakeDeadLetters, limit| {
             let mut out = Vec::new();
-            list(letters, LetterFilter::default(), limit, None, &mut out).unwrap();
+            list(letters, DeadLetterFilter::default(), limit, None, &mut out).unwrap();
             String::from_utf8(out).unwrap().replace("{\"id\":\"dl_", "").replace("\"}\n", " ")
         };
         assert_eq!(listed(&LETTERS, u64::MAX), "09 0a 0b 10 1f ");
         assert_eq!(listed(&LETTERS, 3), "09 0a 0b ");
         assert_eq!(listed(&LETTERS, 4), "09 0a 0b 10 ");
         assert_eq!(listed(&LETTERS, 0), "");
-        assert_eq!(listed(&Letters(&[]), 9), "");
+        assert_eq!(listed(&FakeDeadLetters(&[]), 9), "");
     }
 
     #[test]
@@ -247,8 +253,8 @@ mod tests {
         let record = r#"{"id":"dl_1","created_at":"noon","session_id":"s","original_event_id":"e","attempts":3,
             "original_event":{"type":"task.submitted"},"last_error":{"message":"no room"}}"#;
         let expected = ["dl_1", "noon", "s", "e", "task.submitted", "3", "no room"];
-        assert_eq!(cells(value_at(record, 0).unwrap()), expected);
-        assert_eq!(cells(value_at("{}", 0).unwrap()), [""; LETTER_HEAD.len()]);
+        assert_eq!(record_cells(value_at(record, 0).unwrap()), expected);
+        assert_eq!(record_cells(value_at("{}", 0).unwrap()), [""; LETTER_HEAD.len()]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use super::{DeadLetterSource, LetterFilter, LetterRefused};
+use super::{DeadLetterError, DeadLetterFilter, DeadLetterSource};
 use crate::commands::http::{HttpClient, HttpSendError, RelayRequest, percent_encode, tls_for_lock_holder};
 use crate::ops::auth::Token;
 use crate::ops::https;
@@ -10,22 +10,22 @@ use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
 
 /// A client of the dead letter API.
-pub(super) struct RunningRelay {
+pub(super) struct DeadLetterClient {
     http: HttpClient,
     authorization: Option<String>,
 }
 
-impl RunningRelay {
+impl DeadLetterClient {
     /// Creates a client for the `address` in the data directory's lock file or in a store's lease.
     pub(super) fn new(address: &str, token: Option<&Token>) -> Self {
         let secure = address.strip_prefix("https://");
-        let url = RelayUrl::of_listener(secure.unwrap_or(address)).with_tls(secure.is_some());
+        let url = RelayUrl::from_listen_address(secure.unwrap_or(address)).with_tls(secure.is_some());
         let tls = secure.map(tls_for_lock_holder).unwrap_or_default();
         Self { http: HttpClient::new(url, tls), authorization: token.map(Token::authorization) }
     }
 
-    pub(super) fn at(url: RelayUrl, token: Option<&Token>) -> Self {
-        let tls = url.is_secure().then(https::trusting_system).unwrap_or_default();
+    pub(super) fn from_url(url: RelayUrl, token: Option<&Token>) -> Self {
+        let tls = url.is_secure().then(https::tls_config_with_system_roots).unwrap_or_default();
         Self { http: HttpClient::new(url, tls), authorization: token.map(Token::authorization) }
     }
 
@@ -48,12 +48,12 @@ impl RunningRelay {
         // Errors from the gateway, such as 401, have another format.
         let why = message.unwrap_or_else(|| (&*refusal).into());
         let message = format!("the relay at {url} returned status {status}: {why}");
-        Err(if matches!(status.as_u16(), 404 | 409) { LetterRefused(message).into() } else { message.into() })
+        Err(if matches!(status.as_u16(), 404 | 409) { DeadLetterError(message).into() } else { message.into() })
     }
 }
 
-impl DeadLetterSource for RunningRelay {
-    fn page(&self, filter: LetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
+impl DeadLetterSource for DeadLetterClient {
+    fn read_page(&self, filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
         let parameter = |name, value: Option<&str>| value.map(|value| format!("&{name}={}", percent_encode(value)));
         let tenant = parameter("tenant_id", filter.tenant).unwrap_or_default();
         let session = parameter("session_id", filter.session).unwrap_or_default();

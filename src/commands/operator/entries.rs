@@ -4,8 +4,8 @@ use std::error::Error;
 use std::io::Write;
 
 use crate::commands::client::link::RelayLink;
-use crate::commands::client::notice;
-use crate::commands::client::show::{OutputFormat, format_duration};
+use crate::commands::client::output::{OutputFormat, format_duration};
+use crate::commands::client::print_notice;
 use crate::commands::http::percent_encode;
 use crate::commands::table::TextTable;
 use crate::ops::config::EntrySelection;
@@ -45,12 +45,12 @@ impl<const N: usize> EntryList<N> {
     }
 
     pub(super) fn cells(&self, entry: Value<'_>) -> [String; N] {
-        self.2.map(|member| cell(entry, member))
+        self.2.map(|member| format_cell(entry, member))
     }
 }
 
 /// Prints a list page by page, up to the selection's limit.
-pub(super) fn list<const N: usize>(
+pub(super) fn print_list<const N: usize>(
     link: &RelayLink,
     list: &EntryList<N>,
     selection: &EntrySelection,
@@ -66,12 +66,15 @@ pub(super) fn list<const N: usize>(
             .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
         let text = match format {
             OutputFormat::Json => list.entries(page).map(|entry| format!("{}\n", entry.text)).collect(),
-            OutputFormat::Readable { .. } => table.page(list.entries(page).map(|entry| list.cells(entry))),
+            OutputFormat::Readable { .. } => table.format_page(list.entries(page).map(|entry| list.cells(entry))),
         };
         out.write_all(text.as_bytes())?;
         out.flush()?;
         if let Some(cores) = page.member("unanswered") {
-            notice(&format!("the list is incomplete because these relay threads did not respond: {}", cores.text));
+            print_notice(&format!(
+                "the list is incomplete because these relay threads did not respond: {}",
+                cores.text
+            ));
         }
         left = left.saturating_sub(list.entries(page).count() as u64);
         match page.member("next").and_then(Value::string) {
@@ -82,25 +85,25 @@ pub(super) fn list<const N: usize>(
 }
 
 /// Formats a member as a table cell, which is empty if the member is absent.
-pub(super) fn cell(of: Value<'_>, name: &str) -> String {
+pub(super) fn format_cell(of: Value<'_>, name: &str) -> String {
     let Some(value) = of.member(name) else { return String::new() };
     match value.kind {
-        Kind::Number => amount(name, value.text.parse().unwrap_or(0.0)),
+        Kind::Number => format_amount(name, value.text.parse().unwrap_or(0.0)),
         _ => value.string().unwrap_or_else(|| value.text.into()).into_owned(),
     }
 }
 
 /// Formats a number in the unit that `name` implies.
-pub(super) fn amount(name: &str, number: f64) -> String {
+pub(super) fn format_amount(name: &str, number: f64) -> String {
     match name {
-        name if name.contains("bytes") => size(number),
+        name if name.contains("bytes") => format_size(number),
         name if name.ends_with("_ms") => format_duration(number),
         name if name.ends_with("_s") => format_duration(number * 1000.0),
         _ => number.to_string(),
     }
 }
 
-fn size(bytes: f64) -> String {
+fn format_size(bytes: f64) -> String {
     match bytes {
         ..1024.0 => format!("{bytes} B"),
         ..1_048_576.0 => format!("{:.1} KiB", bytes / 1024.0),

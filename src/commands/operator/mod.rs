@@ -11,8 +11,8 @@ use std::path::Path;
 use super::client::error::LinkError;
 use super::client::interrupt;
 use super::client::link::RelayLink;
-use super::client::show::OutputFormat;
-use super::terminal::printable;
+use super::client::output::OutputFormat;
+use super::terminal::escape_unprintable;
 use crate::commands::http::percent_encode;
 use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
 use crate::server::request_reload;
@@ -20,9 +20,9 @@ use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 
 /// Runs an operator command and returns its exit status.
 pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
-    interrupt::install()?;
+    interrupt::install_signal_handlers()?;
     let link = RelayLink::new(&command.url, config.admin_token.as_ref(), config.tls.ca.as_deref());
-    let format = OutputFormat::to_stdout(command.json, true);
+    let format = OutputFormat::for_stdout(command.json, true);
     let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
         let answer = link.post(target, body, "application/json")?;
         let text = value_at(&answer, 0).filter(|_| format != OutputFormat::Json).map(format_response);
@@ -31,29 +31,31 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
     };
     let done = match &command.action {
         OperatorAction::Top => top::run(&link, format, out),
-        OperatorAction::Connections(which) => entries::list(&link, &entries::CONNECTIONS, which, format, out),
-        OperatorAction::Slow(which) => entries::list(&link, &entries::SLOW, which, format, out),
-        OperatorAction::Sessions(which) => entries::list(&link, &entries::SESSIONS, which, format, out),
+        OperatorAction::Connections(which) => entries::print_list(&link, &entries::CONNECTIONS, which, format, out),
+        OperatorAction::Slow(which) => entries::print_list(&link, &entries::SLOW, which, format, out),
+        OperatorAction::Sessions(which) => entries::print_list(&link, &entries::SESSIONS, which, format, out),
         OperatorAction::DisconnectOne(id) => act(&format!("/connections/{}/disconnect", percent_encode(id)), b"{}"),
         OperatorAction::Disconnect(which) => act("/disconnect", &disconnect_body(which)),
-        OperatorAction::Drain(seconds) => act("/drain", &with_seconds(ObjectWriter::default(), "spread_s", *seconds)),
+        OperatorAction::Drain(seconds) => {
+            act("/drain", &finish_body_with_seconds(ObjectWriter::default(), "spread_s", *seconds))
+        }
         OperatorAction::Ready(ready) => act("/ready", format!("{{\"ready\":{ready}}}").as_bytes()),
         OperatorAction::Reload => act("/reload", b"{}"),
         OperatorAction::Log(filter, seconds) => {
             let mut body = ObjectWriter::default();
             body.string("filter", filter);
-            act("/log", &with_seconds(body, "for_s", *seconds))
+            act("/log", &finish_body_with_seconds(body, "for_s", *seconds))
         }
     };
-    done.map(|()| 0).map_err(reword_refusal)
+    done.map(|()| 0).map_err(reword_admin_error)
 }
 
 /// Reloads a relay through its `AEP_RELOAD_SOCKET`. Fails if the relay refuses the configuration.
-pub(super) fn reload_through(socket: &Path, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    Ok(writeln!(out, "configuration reloaded: {}", printable(&request_reload(socket)?))?)
+pub(super) fn reload_via_socket(socket: &Path, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    Ok(writeln!(out, "configuration reloaded: {}", escape_unprintable(&request_reload(socket)?))?)
 }
 
-fn with_seconds(mut body: ObjectWriter, name: &str, seconds: Option<u64>) -> Vec<u8> {
+fn finish_body_with_seconds(mut body: ObjectWriter, name: &str, seconds: Option<u64>) -> Vec<u8> {
     seconds.into_iter().for_each(|seconds| body.number(name, seconds));
     body.finish()
 }
@@ -75,11 +77,11 @@ fn format_response(answer: Value<'_>) -> String {
         };
         format!("{}: {}", member.name.replace('_', " "), if value.is_empty() { "nothing" } else { &value })
     });
-    printable(&text.collect::<Vec<_>>().join("; ")).into_owned()
+    escape_unprintable(&text.collect::<Vec<_>>().join("; ")).into_owned()
 }
 
 /// Rewords a refusal by the admin listener, which has its own token and may list settings instead of an error code.
-fn reword_refusal(error: Box<dyn Error>) -> Box<dyn Error> {
+fn reword_admin_error(error: Box<dyn Error>) -> Box<dyn Error> {
     let Some(LinkError::Refused(refusal)) = error.downcast_ref() else { return error };
     let text = match (refusal.status, refusal.code.as_str(), value_at(&refusal.detail, 0)) {
         (401, code, _) => format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file"),

@@ -3,13 +3,13 @@
 use std::error::Error;
 use std::io::Write;
 
-use super::entries::{CONNECTIONS, amount, cell};
+use super::entries::{CONNECTIONS, format_amount, format_cell};
 use crate::commands::client::interrupt;
 use crate::commands::client::link::RelayLink;
-use crate::commands::client::show::OutputFormat;
+use crate::commands::client::output::OutputFormat;
 use crate::commands::connection::DEFAULT_TIMEOUT;
 use crate::commands::table::TextTable;
-use crate::commands::terminal::printable;
+use crate::commands::terminal::escape_unprintable;
 use crate::wire::json::{Value, value_at};
 
 /// The label and JSON member of each per-second rate.
@@ -29,10 +29,10 @@ const BAR_WIDTH: usize = 10;
 /// Shows live statistics until the relay stops or the output is closed.
 pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     interrupt::exit_when_output_closes()?;
-    let mut seconds = link.stream("/live", DEFAULT_TIMEOUT)?;
-    while seconds.read().map_err(|error| format!("the connection failed: {error}"))? {
+    let mut seconds = link.open_stream("/live", DEFAULT_TIMEOUT)?;
+    while seconds.fill_buffer().map_err(|error| format!("the connection failed: {error}"))? {
         let mut newest = None;
-        while let Some(message) = seconds.message() {
+        while let Some(message) = seconds.next_message() {
             // Skip other messages, such as the initial history.
             let Some(second) = message.strip_prefix(b"event: second\ndata: ") else { continue };
             let second = String::from_utf8_lossy(second.trim_ascii_end()).into_owned();
@@ -44,8 +44,8 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
             }
         }
         let Some(second) = newest.as_ref().and_then(|second| value_at(second, 0)) else { continue };
-        let screen = format!("{}\n{}", screen(second), lagging_table(link));
-        let lines: String = screen.lines().map(|line| format!("{}\u{1b}[K\n", printable(line))).collect();
+        let screen = format!("{}\n{}", render_screen(second), largest_queues_table(link));
+        let lines: String = screen.lines().map(|line| format!("{}\u{1b}[K\n", escape_unprintable(line))).collect();
         // Draw from the top without line wrapping, and clear the rest of the screen.
         let _deferred = interrupt::defer_exit();
         write!(out, "\u{1b}[H\u{1b}[?7l{lines}\u{1b}[J\u{1b}[?7h")?;
@@ -55,22 +55,22 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
 }
 
 /// Returns a table of the connections with the largest queues, or the error.
-fn lagging_table(link: &RelayLink) -> String {
+fn largest_queues_table(link: &RelayLink) -> String {
     let answer = link.get("/connections?sort=queue&limit=10").map_err(|error| error.to_string());
     let rows = |answer| CONNECTIONS.entries(answer).map(|entry| CONNECTIONS.cells(entry)).collect::<Vec<_>>();
     match answer.as_ref().map(|answer| value_at(answer, 0).map(rows).unwrap_or_default()) {
         Ok(rows) if rows.is_empty() => "no connection has queued data".to_owned(),
-        Ok(rows) => CONNECTIONS.table().page(rows.into_iter()),
+        Ok(rows) => CONNECTIONS.table().format_page(rows.into_iter()),
         Err(why) => why.clone(),
     }
 }
 
-fn screen(second: Value<'_>) -> String {
+fn render_screen(second: Value<'_>) -> String {
     let elements = |name| second.member(name).into_iter().flat_map(|list| list.elements());
     let kinds = second.member("connections").into_iter().flat_map(|kinds| kinds.members());
     let kinds: String = kinds.map(|kind| format!("   {} {}", kind.value.text, kind.name)).collect();
-    let ready = if cell(second, "ready") == "true" { "ready" } else { "not ready" };
-    let rates = RATES.map(|(word, member)| format!("{word} {}/s", cell(second, member))).join("   ");
+    let ready = if format_cell(second, "ready") == "true" { "ready" } else { "not ready" };
+    let rates = RATES.map(|(word, member)| format!("{word} {}/s", format_cell(second, member))).join("   ");
     let hanging: Vec<&str> = elements("hanging").map(|core| core.text).collect();
     let cores = elements("cores").enumerate().map(|(index, core)| {
         let busy = core.member("busy_percent").and_then(|busy| busy.text.parse().ok()).unwrap_or(0).min(100);
@@ -82,18 +82,19 @@ fn screen(second: Value<'_>) -> String {
     let cores: String = cores.collect();
     let mut limits = elements("budget").filter_map(limit_row).peekable();
     let limits = match limits.peek() {
-        Some(_) => TextTable::new(["LIMIT", "USED", "MAX", ""]).page(limits),
+        Some(_) => TextTable::new(["LIMIT", "USED", "MAX", ""]).format_page(limits),
         None => "no limit is more than half used\n".to_owned(),
     };
-    format!("{}, {ready}{kinds}\n{rates}\n\n{}\n\n{limits}", cell(second, "phase"), cores.trim_end())
+    format!("{}, {ready}{kinds}\n{rates}\n\n{}\n\n{limits}", format_cell(second, "phase"), cores.trim_end())
 }
 
 /// Returns the table row of a limit that is more than half used.
 fn limit_row(row: Value<'_>) -> Option<[String; 4]> {
     let number = |name| row.member(name)?.text.parse::<f64>().ok();
-    let (used, max, what) = (number("used")?, number("max")?, cell(row, "what"));
+    let (used, max, what) = (number("used")?, number("max")?, format_cell(row, "what"));
     let percent = 100.0 * used / max;
-    (percent > 50.0).then(|| [what.clone(), amount(&what, used), amount(&what, max), format!("{percent:.0} %")])
+    (percent > 50.0)
+        .then(|| [what.clone(), format_amount(&what, used), format_amount(&what, max), format!("{percent:.0} %")])
 }
 
 #[cfg(test)]
@@ -111,6 +112,6 @@ mod tests {
                         slow disconnects 1/s\n\n\
                         core 0  ████████░░  71 %   core 1  ░░░░░░░░░░ stuck\n\n\
                         LIMIT         USED  MAX\nmax-sessions  3     4    75 %\n";
-        assert_eq!(screen(value_at(second, 0).unwrap()), expected);
+        assert_eq!(render_screen(value_at(second, 0).unwrap()), expected);
     }
 }

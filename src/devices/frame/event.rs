@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use crate::limits::DEVICE_TEXT_BYTES_MAX;
 use crate::store::accounts::ids::DeviceId;
-use crate::store::accounts::rows::{DeviceKind, DeviceNote, is_keepable};
+use crate::store::accounts::rows::{DeviceKind, DeviceStateChange, is_storable_text};
 use crate::wire::json::{Kind, Value};
 
-use super::object::{FlatObject, characters, display_text};
-use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Sender, TextEdit};
+use super::object::{FlatObject, decode_string, decode_string_lossy};
+use super::{Content, FrameError, FrameErrorCode, FrameRejection, InvalidField, Sender, TextEdit};
+pub use crate::devices::compat::frame_event::*;
 
 /// Maximum length of a session name, in bytes.
 const SESSION_BYTES_MAX: usize = 1024;
@@ -16,7 +17,7 @@ const SESSION_BYTES_MAX: usize = 1024;
 const ALIAS_SUFFIX: &str = ":skills-agent";
 /// An alert's title and body are truncated to these lengths, in bytes.
 const ALERT_BYTES_MAX: [usize; 2] = [256, 2 << 10];
-/// The requirement that [`characters`] checks.
+/// The requirement that [`decode_string`] checks.
 const STRING_RULE: &str = "must be a string of at most 256 KiB";
 const SURROGATE_RULE: &str = "must not contain invalid Unicode (a lone surrogate)";
 
@@ -48,7 +49,7 @@ pub struct AlertText {
 
 /// The metadata of a session update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UpdateHead {
+pub struct UpdateMetadata {
     /// The base session.
     pub session: Box<str>,
     /// The thread within the session.
@@ -66,14 +67,14 @@ impl EventType {
     ///
     /// # Errors
     /// `sender` may not send this type.
-    pub fn of(kind: &str, sender: &Sender) -> Result<Option<Self>, FrameFault> {
+    pub fn from_name(kind: &str, sender: &Sender) -> Result<Option<Self>, FrameErrorCode> {
         let is_desktop = sender.kind == DeviceKind::Desktop;
         match kind {
             "chat:timeline-updated" if is_desktop => Ok(Some(Self::Update)),
-            "chat:timeline-interest" if !is_desktop && !sender.has_target => Err(FrameFault::Payload),
+            "chat:timeline-interest" if !is_desktop && !sender.has_target => Err(FrameErrorCode::Payload),
             "chat:timeline-interest" if !is_desktop => Ok(Some(Self::Interest)),
-            "chat:timeline-updated" | "chat:timeline-interest" => Err(FrameFault::Forbidden),
-            "chat:timeline-interest-updated" | "device-status" | "device-unlinked" => Err(FrameFault::Reserved),
+            "chat:timeline-updated" | "chat:timeline-interest" => Err(FrameErrorCode::Forbidden),
+            "chat:timeline-interest-updated" | "device-status" | "device-unlinked" => Err(FrameErrorCode::Reserved),
             "device-visibility-updated" => Ok(Some(Self::Visibility)),
             "project-directory-updated" => Ok(Some(Self::ProjectDirectory)),
             "agent-notification-requested" if is_desktop => Ok(Some(Self::Notification)),
@@ -92,18 +93,20 @@ impl EventType {
     /// Like [`read`](Self::read), but an error names the invalid field.
     pub(super) fn parse(self, payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameRejection> {
         let content = match self {
-            Self::Update => return update(payload, start),
-            Self::Interest => Content::Interest(session(payload)?, boolean(payload, "active")?),
-            Self::Visibility => note(payload, DeviceNote::Visible(boolean(payload, "visible")?))?,
-            Self::ProjectDirectory => note(payload, project_directory(payload)?)?,
-            Self::Notification => alert(payload)?,
+            Self::Update => return parse_update(payload, start),
+            Self::Interest => Content::Interest(parse_session_id(payload)?, required_boolean(payload, "active")?),
+            Self::Visibility => {
+                parse_state_change(payload, DeviceStateChange::Visible(required_boolean(payload, "visible")?))?
+            }
+            Self::ProjectDirectory => parse_state_change(payload, parse_project_directory(payload)?)?,
+            Self::Notification => parse_alert(payload)?,
         };
         Ok((content, TextEdit::default()))
     }
 }
 
 /// Reads a required member of a payload. `read` returns `None` if the value breaks the `rule`.
-fn field<'a, T>(
+fn required_field<'a, T>(
     payload: &FlatObject<'a>,
     name: &'static str,
     rule: &'static str,
@@ -112,15 +115,15 @@ fn field<'a, T>(
     payload.get(name).and_then(read).ok_or_else(|| InvalidField { name, rule }.into())
 }
 
-/// Reads an identifier like [`field`]. If a lone surrogate makes it invalid, the error says so.
-fn identifier<'a, T>(
+/// Reads an identifier like [`required_field`]. If a lone surrogate makes it invalid, the error says so.
+fn required_identifier<'a, T>(
     payload: &FlatObject<'a>,
     name: &'static str,
     rule: &'static str,
     read: impl FnOnce(Value<'a>) -> Option<T>,
 ) -> Result<T, FrameRejection> {
-    field(payload, name, rule, read).map_err(|rejection| {
-        let has_lone_surrogate = |value| characters(value).is_none() && display_text(value).is_some();
+    required_field(payload, name, rule, read).map_err(|rejection| {
+        let has_lone_surrogate = |value| decode_string(value).is_none() && decode_string_lossy(value).is_some();
         if payload.get(name).is_some_and(has_lone_surrogate) {
             InvalidField { name, rule: SURROGATE_RULE }.into()
         } else {
@@ -130,40 +133,41 @@ fn identifier<'a, T>(
 }
 
 /// Returns the session that `appSessionId` stands for.
-fn session(payload: &FlatObject<'_>) -> Result<Box<str>, FrameRejection> {
-    identifier(payload, "appSessionId", "must be a string of 1 to 1,024 bytes", |value| {
-        let text = characters(value)?;
+fn parse_session_id(payload: &FlatObject<'_>) -> Result<Box<str>, FrameRejection> {
+    required_identifier(payload, "appSessionId", "must be a string of 1 to 1,024 bytes", |value| {
+        let text = decode_string(value)?;
         let name = Some(text.trim()).filter(|name| name.len() <= SESSION_BYTES_MAX)?;
         Some(name.strip_suffix(ALIAS_SUFFIX).unwrap_or(name)).filter(|name| !name.is_empty()).map(Box::from)
     })
 }
 
-fn boolean(payload: &FlatObject<'_>, name: &'static str) -> Result<bool, FrameRejection> {
-    field(payload, name, "must be true or false", |value| match value.kind {
+fn required_boolean(payload: &FlatObject<'_>, name: &'static str) -> Result<bool, FrameRejection> {
+    required_field(payload, name, "must be true or false", |value| match value.kind {
         Kind::True => Some(true),
         Kind::False => Some(false),
         _ => None,
     })
 }
 
-fn update(payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameRejection> {
+fn parse_update(payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameRejection> {
     let number = |name| {
         let read = |value: Value<'_>| Some(value).filter(|value| value.kind == Kind::Number)?.text.parse().ok();
-        field(payload, name, "must be an integer from 0 to 2^64 - 1", read)
+        required_field(payload, name, "must be an integer from 0 to 2^64 - 1", read)
     };
-    let session = session(payload)?;
-    let thread =
-        identifier(payload, "threadId", "must be null or a string of at most 256 KiB", |value| match value.kind {
+    let session = parse_session_id(payload)?;
+    let thread = required_identifier(payload, "threadId", "must be null or a string of at most 256 KiB", |value| {
+        match value.kind {
             Kind::Null => Some(None),
-            _ => Some(Some(characters(value)?.into())),
-        })?;
-    let snapshot = field(payload, "snapshot", "is required", |value| Some(value.range()))?;
+            _ => Some(Some(decode_string(value)?.into())),
+        }
+    })?;
+    let snapshot = required_field(payload, "snapshot", "is required", |value| Some(value.range()))?;
     // `authorizationGeneration` is removed, because the phones have no use for it.
-    let (authorization, removed) = identifier(payload, "authorizationGeneration", STRING_RULE, |value| {
-        Some((characters(value)?.into(), payload.range_of("authorizationGeneration")?))
+    let (authorization, removed) = required_identifier(payload, "authorizationGeneration", STRING_RULE, |value| {
+        Some((decode_string(value)?.into(), payload.removal_range("authorizationGeneration")?))
     })?;
     let shift = if removed.start < snapshot.start { removed.len() } else { 0 };
-    let head = UpdateHead {
+    let head = UpdateMetadata {
         session,
         thread,
         authorization,
@@ -175,28 +179,30 @@ fn update(payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit),
 }
 
 /// Applies a change of state to the device that `deviceId` names, or by default to the sender.
-fn note(payload: &FlatObject<'_>, note: DeviceNote) -> Result<Content, FrameRejection> {
-    if payload.optional("deviceId").is_none() {
+fn parse_state_change(payload: &FlatObject<'_>, note: DeviceStateChange) -> Result<Content, FrameRejection> {
+    if payload.non_null_member("deviceId").is_none() {
         return Ok(Content::Note(None, note));
     }
-    let text = field(payload, "deviceId", "must be null or a device id", characters)?;
+    let text = required_field(payload, "deviceId", "must be null or a device id", decode_string)?;
     // A string that is not an id is treated like another account's device.
-    Ok(Content::Note(Some(DeviceId::parse(&text).ok_or(FrameFault::Forbidden)?), note))
+    Ok(Content::Note(Some(DeviceId::parse(&text).ok_or(FrameErrorCode::Forbidden)?), note))
 }
 
-fn project_directory(payload: &FlatObject<'_>) -> Result<DeviceNote, FrameRejection> {
+fn parse_project_directory(payload: &FlatObject<'_>) -> Result<DeviceStateChange, FrameRejection> {
     let rule = "must be null or a string of at most 4,096 bytes without NUL characters";
-    let directory = field(payload, "projectDirectory", rule, |value| match value.kind {
+    let directory = required_field(payload, "projectDirectory", rule, |value| match value.kind {
         Kind::Null => Some(None),
-        _ => Some(Some(display_text(value).filter(|text| is_keepable(text, DEVICE_TEXT_BYTES_MAX))?.into_owned())),
+        _ => Some(Some(
+            decode_string_lossy(value).filter(|text| is_storable_text(text, DEVICE_TEXT_BYTES_MAX))?.into_owned(),
+        )),
     });
-    directory.map(DeviceNote::ProjectDirectory)
+    directory.map(DeviceStateChange::ProjectDirectory)
 }
 
-fn alert(payload: &FlatObject<'_>) -> Result<Content, FrameRejection> {
+fn parse_alert(payload: &FlatObject<'_>) -> Result<Content, FrameRejection> {
     let text = |name, bytes_max| {
-        field(payload, name, STRING_RULE, |value| {
-            let text = display_text(value)?;
+        required_field(payload, name, STRING_RULE, |value| {
+            let text = decode_string_lossy(value)?;
             text.get(..text.floor_char_boundary(bytes_max)).map(str::to_owned)
         })
     };

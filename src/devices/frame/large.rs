@@ -7,7 +7,7 @@ use crate::wire::json::SlicedScan;
 
 use super::event::EventType;
 use super::object::{FlatObject, MEMBERS_MAX};
-use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Sender, TextEdit, TopLevelFrame};
+use super::{Content, FrameError, FrameErrorCode, FrameRejection, InvalidField, Sender, TextEdit, TopLevelFrame};
 
 /// A frame above this size is parsed in slices.
 pub const LARGE_BYTES: usize = 256 << 10;
@@ -45,11 +45,11 @@ impl LargeFrame {
     ///
     /// # Errors
     /// The frame is invalid, or `sender` may not send it.
-    pub fn walk(&mut self, sender: &Sender, budget: usize) -> Result<Option<(Content, TextEdit)>, FrameError> {
+    pub fn parse_more(&mut self, sender: &Sender, budget: usize) -> Result<Option<(Content, TextEdit)>, FrameError> {
         self.parse_slice(sender, budget).map_err(|rejection| rejection.error)
     }
 
-    /// Like [`walk`](Self::walk), but an error names the invalid field.
+    /// Like [`parse_more`](Self::parse_more), but an error names the invalid field.
     pub(in crate::devices) fn parse_slice(
         &mut self,
         sender: &Sender,
@@ -58,21 +58,21 @@ impl LargeFrame {
         loop {
             let range = self.payload.as_ref().map_or(0..self.text.len(), |(_, payload)| payload.clone());
             let text = self.text.get(range.clone()).unwrap_or_default();
-            let is_complete = self.scan.walk(text, &mut budget).map_err(|_| self.error())?;
+            let is_complete = self.scan.walk(text, &mut budget).map_err(|_| self.malformed_json_error())?;
             // Stop early: the spans of many tiny members would take several times the frame's size.
             if self.scan.members() > MEMBERS_MAX {
-                return Err(self.error());
+                return Err(self.malformed_json_error());
             }
             if !is_complete {
                 return Ok(None);
             }
-            let (document, members) = self.scan.finish(text).map_err(|_| self.error())?;
-            let object = FlatObject::of(document, members);
+            let (document, members) = self.scan.finish(text).map_err(|_| self.malformed_json_error())?;
+            let object = FlatObject::from_members(document, members);
             match &self.payload {
                 Some((kind, _)) => {
                     return kind.parse(&object.ok_or(InvalidField::NOT_AN_OBJECT)?, range.start).map(Some);
                 }
-                None => match TopLevelFrame::frame(&object.ok_or(FrameFault::Frame)?, sender)? {
+                None => match TopLevelFrame::parse(&object.ok_or(FrameErrorCode::Frame)?, sender)? {
                     TopLevelFrame::Whole(content, edit) => return Ok(Some((content, edit))),
                     TopLevelFrame::Payload(kind, payload) => {
                         self.payload = Some((kind, payload));
@@ -83,7 +83,7 @@ impl LargeFrame {
         }
     }
 
-    fn error(&self) -> FrameRejection {
-        if self.payload.is_some() { InvalidField::NOT_AN_OBJECT.into() } else { FrameFault::Frame.into() }
+    fn malformed_json_error(&self) -> FrameRejection {
+        if self.payload.is_some() { InvalidField::NOT_AN_OBJECT.into() } else { FrameErrorCode::Frame.into() }
     }
 }

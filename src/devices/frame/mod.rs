@@ -10,13 +10,14 @@ use std::ops::Range;
 
 use crate::engine::service::Payload;
 use crate::store::accounts::ids::{DeviceId, UserId};
-use crate::store::accounts::rows::{DeviceKind, DeviceNote};
+use crate::store::accounts::rows::{DeviceKind, DeviceStateChange};
 use crate::wire::json::{self, Kind, MemberSpan, Value};
 
-use super::error::FrameFault;
+use super::error::FrameErrorCode;
+pub use crate::devices::compat::frame::*;
 use event::EventType;
 use large::LARGE_BYTES;
-use object::{FlatObject, characters};
+use object::{FlatObject, decode_string};
 
 /// Maximum length of a string call id, in bytes.
 const ID_BYTES_MAX: usize = 128;
@@ -28,11 +29,11 @@ pub struct CallId(Box<[u8]>);
 impl CallId {
     /// Parses an id: a string of 1 to 128 bytes, or a signed 64-bit integer.
     #[must_use]
-    pub fn of(value: Value<'_>) -> Option<Self> {
+    pub fn from_json(value: Value<'_>) -> Option<Self> {
         match value.kind {
             Kind::Number => json::integer(value.text).map(|_| Self(value.text.as_bytes().into())),
             Kind::String => {
-                let text = characters(value).filter(|text| (1..=ID_BYTES_MAX).contains(&text.len()))?;
+                let text = decode_string(value).filter(|text| (1..=ID_BYTES_MAX).contains(&text.len()))?;
                 Some(Self(json::quoted(&text).into()))
             }
             _ => None,
@@ -40,7 +41,7 @@ impl CallId {
     }
 
     /// Returns a value that sorts before all ids.
-    pub(super) fn first() -> Self {
+    pub(super) fn min_value() -> Self {
         Self(Box::default())
     }
 
@@ -74,11 +75,11 @@ pub enum Content {
     /// An event that also triggers a push notification.
     Alert(Box<event::AlertText>),
     /// An event that changes the stored state of a device, by default the sender.
-    Note(Option<DeviceId>, DeviceNote),
+    Note(Option<DeviceId>, DeviceStateChange),
     /// A phone takes (`true`) or ends (`false`) a lease on a session.
     Interest(Box<str>, bool),
     /// A desktop's session update.
-    Update(Box<event::UpdateHead>),
+    Update(Box<event::UpdateMetadata>),
 }
 
 /// A frame's meaning and the text to forward, which may be empty.
@@ -90,13 +91,13 @@ pub struct RouteTag(pub u64);
 
 impl RouteTag {
     /// Parses a tag. An invalid value gives 0, which matches no phone.
-    fn of(value: Value<'_>) -> Self {
+    fn from_json(value: Value<'_>) -> Self {
         let text = value.raw_string().filter(|text| text.len() == 16);
         Self(text.and_then(|text| u64::from_str_radix(text, 16).ok()).unwrap_or_default())
     }
 
     /// Returns the `route` member to append to a call.
-    fn member(self) -> Vec<u8> {
+    fn to_json_member(self) -> Vec<u8> {
         let digit = |place: u32| b"0123456789abcdef"[(self.0 >> (4 * place)) as usize % 16];
         let mut member = Vec::with_capacity(27);
         member.extend_from_slice(b",\"route\":\"");
@@ -144,13 +145,13 @@ impl TextEdit {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FrameError {
     /// The reason.
-    pub fault: FrameFault,
+    pub fault: FrameErrorCode,
     /// The call id to include in the error, if any.
     pub id: Option<CallId>,
 }
 
-impl From<FrameFault> for FrameError {
-    fn from(fault: FrameFault) -> Self {
+impl From<FrameErrorCode> for FrameError {
+    fn from(fault: FrameErrorCode) -> Self {
         Self { fault, id: None }
     }
 }
@@ -187,15 +188,15 @@ impl From<FrameError> for FrameRejection {
     }
 }
 
-impl From<FrameFault> for FrameRejection {
-    fn from(fault: FrameFault) -> Self {
+impl From<FrameErrorCode> for FrameRejection {
+    fn from(fault: FrameErrorCode) -> Self {
         FrameError::from(fault).into()
     }
 }
 
 impl From<InvalidField> for FrameRejection {
     fn from(field: InvalidField) -> Self {
-        Self { error: FrameFault::Payload.into(), field: Some(field) }
+        Self { error: FrameErrorCode::Payload.into(), field: Some(field) }
     }
 }
 
@@ -234,7 +235,7 @@ pub(super) fn parse_frame(
     members: &mut Vec<MemberSpan>,
     sender: &Sender,
 ) -> Result<(Content, TextEdit), FrameRejection> {
-    match TopLevelFrame::frame(&FlatObject::read(text, members).ok_or(FrameFault::Frame)?, sender)? {
+    match TopLevelFrame::parse(&FlatObject::read(text, members).ok_or(FrameErrorCode::Frame)?, sender)? {
         TopLevelFrame::Whole(content, edit) => Ok((content, edit)),
         TopLevelFrame::Payload(kind, range) => {
             let payload = text.get(range.clone()).unwrap_or_default();
@@ -252,22 +253,22 @@ enum TopLevelFrame {
 }
 
 impl TopLevelFrame {
-    fn frame(object: &FlatObject<'_>, sender: &Sender) -> Result<Self, FrameRejection> {
+    fn parse(object: &FlatObject<'_>, sender: &Sender) -> Result<Self, FrameRejection> {
         let whole = |content| Ok(Self::Whole(content, TextEdit::default()));
         match object.string("type").as_deref() {
             Some("heartbeat") => whole(Content::Heartbeat),
-            Some("register") => Err(FrameFault::Frame.into()),
-            Some("rpc.request") => Ok(call(object, sender)?),
-            Some("rpc.response") => Ok(reply(object, sender)?),
+            Some("register") => Err(FrameErrorCode::Frame.into()),
+            Some("rpc.request") => Ok(parse_call(object, sender)?),
+            Some("rpc.response") => Ok(parse_reply(object, sender)?),
             Some("event") => {
-                let kind = object.string("eventType").ok_or(FrameFault::Frame)?;
+                let kind = object.string("eventType").ok_or(FrameErrorCode::Frame)?;
                 if !sender.may_send {
-                    return Err(FrameFault::Forbidden.into());
+                    return Err(FrameErrorCode::Forbidden.into());
                 }
-                let known = match EventType::of(&kind, sender) {
+                let known = match EventType::from_name(&kind, sender) {
                     Ok(Some(known)) => known,
                     Ok(None) => return whole(Content::Event),
-                    Err(FrameFault::Payload) => return Err(InvalidField::NO_TARGET.into()),
+                    Err(FrameErrorCode::Payload) => return Err(InvalidField::NO_TARGET.into()),
                     Err(fault) => return Err(fault.into()),
                 };
                 let payload = object.get("payload").ok_or(InvalidField::NOT_AN_OBJECT)?;
@@ -278,31 +279,32 @@ impl TopLevelFrame {
     }
 }
 
-fn call(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame, FrameError> {
-    let id = object.get("id").and_then(CallId::of);
+fn parse_call(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame, FrameError> {
+    let id = object.get("id").and_then(CallId::from_json);
     if sender.kind == DeviceKind::Desktop || !sender.may_send {
-        return Err(FrameError { fault: FrameFault::Forbidden, id });
+        return Err(FrameError { fault: FrameErrorCode::Forbidden, id });
     }
-    let id = id.ok_or(FrameFault::Frame)?;
+    let id = id.ok_or(FrameErrorCode::Frame)?;
     if object.get("method").is_none_or(|method| method.kind != Kind::String) {
-        return Err(FrameFault::Frame.into());
+        return Err(FrameErrorCode::Frame.into());
     }
-    let edit = TextEdit { remove: object.range_of("route"), append: Some((object.end(), sender.tag.member())) };
+    let edit =
+        TextEdit { remove: object.removal_range("route"), append: Some((object.end(), sender.tag.to_json_member())) };
     Ok(TopLevelFrame::Whole(Content::Call(id), edit))
 }
 
-fn reply(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame, FrameError> {
+fn parse_reply(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame, FrameError> {
     if sender.kind == DeviceKind::Phone || !sender.may_send {
-        return Err(FrameFault::Forbidden.into());
+        return Err(FrameErrorCode::Forbidden.into());
     }
-    let id = object.get("id").and_then(CallId::of).ok_or(FrameFault::Frame)?;
-    let is_final = match object.optional("final").map(|value| value.kind) {
+    let id = object.get("id").and_then(CallId::from_json).ok_or(FrameErrorCode::Frame)?;
+    let is_final = match object.non_null_member("final").map(|value| value.kind) {
         None | Some(Kind::True) => true,
         Some(Kind::False) => false,
-        Some(_) => return Err(FrameFault::Frame.into()),
+        Some(_) => return Err(FrameErrorCode::Frame.into()),
     };
-    let route = object.optional("route").map(RouteTag::of);
-    let edit = TextEdit { remove: object.range_of("route"), append: None };
+    let route = object.non_null_member("route").map(RouteTag::from_json);
+    let edit = TextEdit { remove: object.removal_range("route"), append: None };
     Ok(TopLevelFrame::Whole(Content::Reply { id, is_final, route }, edit))
 }
 
@@ -324,12 +326,12 @@ pub(super) fn insert_device_id(text: &[u8], device: DeviceId) -> Option<Vec<u8>>
 /// Returns the id of a rate-limited call that should get an error reply: one with a valid `traceparent` and at most
 /// [`LARGE_BYTES`] bytes.
 #[must_use]
-pub fn limited_call(text: &[u8], members: &mut Vec<MemberSpan>) -> Option<CallId> {
+pub fn rate_limited_call_id(text: &[u8], members: &mut Vec<MemberSpan>) -> Option<CallId> {
     let text = Some(text).filter(|text| text.len() <= LARGE_BYTES)?;
     let object = FlatObject::read(text, members)?;
     let is_call = object.string("type").as_deref() == Some("rpc.request");
     let is_traced = object.get("traceparent").and_then(|value| value.raw_string()).is_some_and(is_traceparent);
-    (is_call && is_traced).then(|| object.get("id").and_then(CallId::of)).flatten()
+    (is_call && is_traced).then(|| object.get("id").and_then(CallId::from_json)).flatten()
 }
 
 /// Validates a W3C Trace Context `traceparent`.

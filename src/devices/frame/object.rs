@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+pub use crate::devices::compat::frame_object::*;
 use crate::wire::json::{Document, Kind, MemberSpan, Value, scan_members, unescape};
 
 /// Maximum members per object. The check for duplicates is quadratic.
@@ -15,12 +16,12 @@ const TEXT_BYTES_MAX: usize = 256 << 10;
 
 /// Decodes a string. Returns `None` for other values, and for strings above 256 KiB.
 #[must_use]
-pub fn characters(value: Value<'_>) -> Option<Cow<'_, str>> {
+pub fn decode_string(value: Value<'_>) -> Option<Cow<'_, str>> {
     if value.text.len() > TEXT_BYTES_MAX { None } else { value.string() }
 }
 
-/// Decodes a string for people to read, like [`characters`], but replaces each lone surrogate with U+FFFD.
-pub(in crate::devices) fn display_text(value: Value<'_>) -> Option<Cow<'_, str>> {
+/// Decodes a string for people to read, like [`decode_string`], but replaces each lone surrogate with U+FFFD.
+pub(in crate::devices) fn decode_string_lossy(value: Value<'_>) -> Option<Cow<'_, str>> {
     if value.text.len() > TEXT_BYTES_MAX { None } else { value.string_lossy() }
 }
 
@@ -42,12 +43,12 @@ impl<'a> FlatObject<'a> {
             }
         };
         let document = scan_members(text, keep).ok()?;
-        Self::of(document, members)
+        Self::from_members(document, members)
     }
 
     /// Validates the result of a scan.
     #[must_use]
-    pub fn of(document: Document<'a>, members: &'a [MemberSpan]) -> Option<Self> {
+    pub fn from_members(document: Document<'a>, members: &'a [MemberSpan]) -> Option<Self> {
         let object = Self { root: document.root, members };
         let is_short = |member: &MemberSpan| (member.name_end - member.name_start) as usize <= NAME_BYTES_MAX;
         let is_flat = object.root.kind == Kind::Object && members.len() <= MEMBERS_MAX && members.iter().all(is_short);
@@ -58,10 +59,10 @@ impl<'a> FlatObject<'a> {
         if self.members.iter().any(|member| member.name_escaped) {
             // The set unescapes each name only once.
             let mut names = BTreeSet::new();
-            return !self.members.iter().all(|member| names.insert(self.name(member)));
+            return !self.members.iter().all(|member| names.insert(self.member_name(member)));
         }
         let is_before = |index: usize, member: &MemberSpan| {
-            let name = self.name(member);
+            let name = self.member_name(member);
             self.members.iter().take(index).any(|other| self.has_name(other, &name))
         };
         self.members.iter().enumerate().any(|(index, member)| is_before(index, member))
@@ -70,47 +71,47 @@ impl<'a> FlatObject<'a> {
     fn has_name(&self, member: &MemberSpan, name: &str) -> bool {
         // Most names differ in length.
         let may_be = member.name_escaped || (member.name_end - member.name_start) as usize == name.len();
-        may_be && self.name(member) == name
+        may_be && self.member_name(member) == name
     }
 
-    fn name(&self, member: &MemberSpan) -> Cow<'a, str> {
-        let name = self.text(member.name_start, member.name_end);
+    fn member_name(&self, member: &MemberSpan) -> Cow<'a, str> {
+        let name = self.text_between(member.name_start, member.name_end);
         // A name with a lone surrogate stays escaped, and matches no known name.
         if member.name_escaped { unescape(name).unwrap_or(Cow::Borrowed(name)) } else { Cow::Borrowed(name) }
     }
 
-    fn text(&self, start: u32, end: u32) -> &'a str {
+    fn text_between(&self, start: u32, end: u32) -> &'a str {
         let range = (start as usize - self.root.start)..(end as usize - self.root.start);
         self.root.text.get(range).unwrap_or_default()
     }
 
-    fn index_of(&self, name: &str) -> Option<usize> {
+    fn member_index(&self, name: &str) -> Option<usize> {
         self.members.iter().position(|member| self.has_name(member, name))
     }
 
     /// Returns a member's value.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Value<'a>> {
-        let member = self.members.get(self.index_of(name)?)?;
-        let text = self.text(member.value_start, member.value_end);
+        let member = self.members.get(self.member_index(name)?)?;
+        let text = self.text_between(member.value_start, member.value_end);
         Some(Value { kind: member.kind, text, start: member.value_start as usize })
     }
 
     /// Returns an optional member. Null counts as absent.
-    pub(crate) fn optional(&self, name: &str) -> Option<Value<'a>> {
+    pub(crate) fn non_null_member(&self, name: &str) -> Option<Value<'a>> {
         self.get(name).filter(|value| value.kind != Kind::Null)
     }
 
     /// Returns a string member, decoded.
     #[must_use]
     pub fn string(&self, name: &str) -> Option<Cow<'a, str>> {
-        characters(self.get(name)?)
+        decode_string(self.get(name)?)
     }
 
     /// Returns the range to delete to remove a member and its comma.
     #[must_use]
-    pub fn range_of(&self, name: &str) -> Option<Range<usize>> {
-        let index = self.index_of(name)?;
+    pub fn removal_range(&self, name: &str) -> Option<Range<usize>> {
+        let index = self.member_index(name)?;
         let member = self.members.get(index)?;
         let start = member.name_start as usize - 1;
         if let Some(next) = self.members.get(index + 1) {
@@ -140,14 +141,14 @@ mod tests {
         assert_eq!((object.get("d"), &text[object.end()..=object.end()]), (None, "}"));
         let without = |name| {
             let mut text = text.to_owned();
-            text.replace_range(object.range_of(name).unwrap(), "");
+            text.replace_range(object.removal_range(name).unwrap(), "");
             let json: serde_json::Value = serde_json::from_str(&text).expect(&text);
             json.as_object().unwrap().keys().cloned().collect::<String>()
         };
         assert_eq!(["a", "b", "c"].map(without), ["bc", "ac", "ab"]);
         let mut members = Vec::new();
         let only = FlatObject::read(br#"{"a":1}"#, &mut members).unwrap();
-        assert_eq!(only.range_of("a"), Some(1..6));
+        assert_eq!(only.removal_range("a"), Some(1..6));
     }
 
     #[test]

@@ -13,14 +13,14 @@ const PHONE: Sender = Sender {
 const DESKTOP: Sender = Sender { kind: DeviceKind::Desktop, ..PHONE };
 
 /// Returns a frame's meaning and forwarded text.
-fn parse(text: &str, sender: &Sender) -> Result<(Content, String), FrameFault> {
+fn parse(text: &str, sender: &Sender) -> Result<(Content, String), FrameErrorCode> {
     let (content, edit) = read_frame(text.as_bytes(), &mut Vec::new(), sender).map_err(|error| error.fault)?;
     let whole = edit.apply(Payload::Joined(text.into()));
     // Parsing in slices must give the same result.
     for slice in [1, 7, 1 << 20] {
         let mut large = large::LargeFrame::new(crate::engine::service::ConnId { slot: 0, generation: 0 }, text.into());
         let sliced = loop {
-            if let Some(read) = large.walk(sender, slice).unwrap() {
+            if let Some(read) = large.parse_more(sender, slice).unwrap() {
                 break read;
             }
         };
@@ -29,31 +29,31 @@ fn parse(text: &str, sender: &Sender) -> Result<(Content, String), FrameFault> {
     Ok((content, String::from_utf8(whole).unwrap()))
 }
 
-fn id(text: &str) -> Option<CallId> {
+fn parse_call_id(text: &str) -> Option<CallId> {
     let text = format!("{{\"id\":{text}}}");
     let mut members = Vec::new();
-    FlatObject::read(text.as_bytes(), &mut members).unwrap().get("id").and_then(CallId::of)
+    FlatObject::read(text.as_bytes(), &mut members).unwrap().get("id").and_then(CallId::from_json)
 }
 
 #[test]
 fn ids_are_short_strings_or_integers_of_64_bits() {
     let long = format!("\"{}\"", "x".repeat(128));
     for text in ["1", "\"1\"", "-9223372036854775808", "9223372036854775807", "\"é\"", &long] {
-        assert_eq!(id(text).expect(text).json(), text.as_bytes());
+        assert_eq!(parse_call_id(text).expect(text).json(), text.as_bytes());
     }
     let too_long = format!("\"{}\"", "x".repeat(129));
     for text in ["\"\"", &too_long, "1.0", "1e3", "9223372036854775808", "null", "true", "[1]", "\"\\ud800\""] {
-        assert_eq!(id(text), None, "{text}");
+        assert_eq!(parse_call_id(text), None, "{text}");
     }
-    assert_eq!(id("\"\\u00e9\\/\""), id("\"é/\""), "ids should be compared after unescaping");
-    assert_ne!(id("1"), id("\"1\""));
+    assert_eq!(parse_call_id("\"\\u00e9\\/\""), parse_call_id("\"é/\""), "ids should be compared after unescaping");
+    assert_ne!(parse_call_id("1"), parse_call_id("\"1\""));
 }
 
 #[test]
 fn a_call_is_forwarded_with_its_phones_route() {
     let (content, text) =
         parse(r#"{"route":"mine","type":"rpc.request","id":7,"method":"m","params":{"a":[1.50]}} "#, &PHONE).unwrap();
-    assert_eq!(content, Content::Call(id("7").unwrap()));
+    assert_eq!(content, Content::Call(parse_call_id("7").unwrap()));
     assert_eq!(text, r#"{"type":"rpc.request","id":7,"method":"m","params":{"a":[1.50]},"route":"00000000000000ab"}"#);
     for text in [
         r#"{"type":"rpc.request","method":"m"}"#,
@@ -61,11 +61,11 @@ fn a_call_is_forwarded_with_its_phones_route() {
         r#"{"type":"rpc.request","id":1}"#,
         r#"{"type":"rpc.request","id":1,"id":2,"method":"m"}"#,
     ] {
-        assert_eq!(parse(text, &PHONE), Err(FrameFault::Frame), "{text}");
+        assert_eq!(parse(text, &PHONE), Err(FrameErrorCode::Frame), "{text}");
     }
     let call = r#"{"type":"rpc.request","id":1,"method":"m"}"#;
-    assert_eq!(parse(call, &DESKTOP), Err(FrameFault::Forbidden));
-    assert_eq!(parse(call, &Sender { may_send: false, ..PHONE }), Err(FrameFault::Forbidden));
+    assert_eq!(parse(call, &DESKTOP), Err(FrameErrorCode::Forbidden));
+    assert_eq!(parse(call, &Sender { may_send: false, ..PHONE }), Err(FrameErrorCode::Forbidden));
 }
 
 #[test]
@@ -73,24 +73,27 @@ fn a_reply_is_forwarded_without_its_route() {
     let (content, text) =
         parse(r#"{"type":"rpc.response","id":"a","route":"00000000000000ab","final":false,"result":1}"#, &DESKTOP)
             .unwrap();
-    assert_eq!(content, Content::Reply { id: id("\"a\"").unwrap(), is_final: false, route: Some(PHONE.tag) });
+    assert_eq!(
+        content,
+        Content::Reply { id: parse_call_id("\"a\"").unwrap(), is_final: false, route: Some(PHONE.tag) }
+    );
     assert_eq!(text, r#"{"type":"rpc.response","id":"a","final":false,"result":1}"#);
     let reply = |text| parse(text, &DESKTOP).map(|(content, _)| content);
-    let whole = Content::Reply { id: id("1").unwrap(), is_final: true, route: None };
+    let whole = Content::Reply { id: parse_call_id("1").unwrap(), is_final: true, route: None };
     assert_eq!(reply(r#"{"type":"rpc.response","id":1}"#), Ok(whole));
-    let foreign = Content::Reply { id: id("1").unwrap(), is_final: true, route: Some(RouteTag(0)) };
+    let foreign = Content::Reply { id: parse_call_id("1").unwrap(), is_final: true, route: Some(RouteTag(0)) };
     assert_eq!(reply(r#"{"type":"rpc.response","id":1,"route":5}"#), Ok(foreign));
-    assert_eq!(reply(r#"{"type":"rpc.response","id":1,"final":"no"}"#), Err(FrameFault::Frame));
-    assert_eq!(parse(r#"{"type":"rpc.response","id":1}"#, &PHONE), Err(FrameFault::Forbidden));
+    assert_eq!(reply(r#"{"type":"rpc.response","id":1,"final":"no"}"#), Err(FrameErrorCode::Frame));
+    assert_eq!(parse(r#"{"type":"rpc.response","id":1}"#, &PHONE), Err(FrameErrorCode::Forbidden));
 }
 
-fn event(kind: &str, payload: &str) -> String {
+fn event_frame(kind: &str, payload: &str) -> String {
     format!(r#"{{"type":"event","eventType":"{kind}","payload":{payload}}}"#)
 }
 
 #[test]
 fn an_update_is_forwarded_without_its_authorization() {
-    let text = event(
+    let text = event_frame(
         "chat:timeline-updated",
         r#"{"appSessionId":" s:skills-agent","threadId":null,"authorizationGeneration":"g","settlementEpoch":2,"revision":3,"snapshot":{"x":1}}"#,
     );
@@ -108,7 +111,11 @@ fn an_update_is_forwarded_without_its_authorization() {
         r#"{"appSessionId":"s","appSessionId":"s","threadId":"t","authorizationGeneration":"g","settlementEpoch":2,"revision":3,"snapshot":1}"#,
         "[]",
     ] {
-        assert_eq!(parse(&event("chat:timeline-updated", wrong), &DESKTOP), Err(FrameFault::Payload), "{wrong}");
+        assert_eq!(
+            parse(&event_frame("chat:timeline-updated", wrong), &DESKTOP),
+            Err(FrameErrorCode::Payload),
+            "{wrong}"
+        );
     }
 }
 
@@ -116,42 +123,42 @@ fn an_update_is_forwarded_without_its_authorization() {
 fn a_lease_needs_a_valid_session_name() {
     let interest = |session: &str| {
         let payload = format!("{{\"appSessionId\":{session},\"active\":true}}");
-        parse(&event("chat:timeline-interest", &payload), &PHONE).map(|(content, _)| content)
+        parse(&event_frame("chat:timeline-interest", &payload), &PHONE).map(|(content, _)| content)
     };
     assert_eq!(interest("\" s \""), Ok(Content::Interest("s".into(), true)));
     assert_eq!(interest("\"s:skills-agent\""), Ok(Content::Interest("s".into(), true)));
     assert!(interest(&format!("\" {} \"", "s".repeat(1024))).is_ok());
     let too_long = format!("\"{}\"", "s".repeat(1025));
     for session in ["\"\"", "\"  \"", "\":skills-agent\"", "5", "null", &too_long] {
-        assert_eq!(interest(session), Err(FrameFault::Payload), "{session}");
+        assert_eq!(interest(session), Err(FrameErrorCode::Payload), "{session}");
     }
-    let text = event("chat:timeline-interest", r#"{"appSessionId":"s","active":true}"#);
-    assert_eq!(parse(&text, &DESKTOP), Err(FrameFault::Forbidden));
-    assert_eq!(parse(&text, &Sender { has_target: false, ..PHONE }), Err(FrameFault::Payload));
+    let text = event_frame("chat:timeline-interest", r#"{"appSessionId":"s","active":true}"#);
+    assert_eq!(parse(&text, &DESKTOP), Err(FrameErrorCode::Forbidden));
+    assert_eq!(parse(&text, &Sender { has_target: false, ..PHONE }), Err(FrameErrorCode::Payload));
 }
 
 #[test]
 fn events_are_classified_by_type_and_sender() {
-    let fate = |kind, sender| parse(&event(kind, "1"), sender).map(|(content, _)| content);
+    let fate = |kind, sender| parse(&event_frame(kind, "1"), sender).map(|(content, _)| content);
     for kind in ["chat:timeline-interest-updated", "device-status", "device-unlinked"] {
-        assert_eq!(fate(kind, &PHONE), Err(FrameFault::Reserved));
+        assert_eq!(fate(kind, &PHONE), Err(FrameErrorCode::Reserved));
     }
     assert_eq!(
         fate("chat:timeline-updated", &PHONE),
-        Err(FrameFault::Forbidden),
+        Err(FrameErrorCode::Forbidden),
         "the permission should be checked before the payload"
     );
     assert_eq!(fate("anything", &PHONE), Ok(Content::Event));
     assert_eq!(fate("agent-notification-requested", &PHONE), Ok(Content::Event));
-    assert_eq!(fate("agent-notification-requested", &DESKTOP), Err(FrameFault::Payload));
-    assert_eq!(fate("anything", &Sender { may_send: false, ..PHONE }), Err(FrameFault::Forbidden));
+    assert_eq!(fate("agent-notification-requested", &DESKTOP), Err(FrameErrorCode::Payload));
+    assert_eq!(fate("anything", &Sender { may_send: false, ..PHONE }), Err(FrameErrorCode::Forbidden));
     let alert = format!(r#"{{"sessionId":"s","title":"{}","body":""}}"#, "é".repeat(200));
-    let Ok((Content::Alert(alert), _)) = parse(&event("agent-notification-requested", &alert), &DESKTOP) else {
+    let Ok((Content::Alert(alert), _)) = parse(&event_frame("agent-notification-requested", &alert), &DESKTOP) else {
         panic!("expected an alert")
     };
     assert_eq!(alert.title, "é".repeat(128), "the title should be truncated at a character boundary");
     for text in [r#"{"type":"event"}"#, r#"{"type":"event","eventType":1}"#, r#"{"type":"register"}"#] {
-        assert_eq!(parse(text, &PHONE), Err(FrameFault::Frame), "{text}");
+        assert_eq!(parse(text, &PHONE), Err(FrameErrorCode::Frame), "{text}");
     }
     for text in ["{}", r#"{"type":"other"}"#, r#"{"type":5}"#] {
         assert_eq!(parse(text, &PHONE), Ok((Content::Nothing, text.to_owned())));
@@ -160,31 +167,31 @@ fn events_are_classified_by_type_and_sender() {
 
 #[test]
 fn a_state_change_applies_to_the_named_device_or_the_sender() {
-    let note = |kind: &str, payload: &str| parse(&event(kind, payload), &PHONE).map(|(content, _)| content);
+    let note = |kind: &str, payload: &str| parse(&event_frame(kind, payload), &PHONE).map(|(content, _)| content);
     let visible = |payload| note("device-visibility-updated", payload);
     let device = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
-    assert_eq!(visible(r#"{"visible":false}"#), Ok(Content::Note(None, DeviceNote::Visible(false))));
+    assert_eq!(visible(r#"{"visible":false}"#), Ok(Content::Note(None, DeviceStateChange::Visible(false))));
     let of = format!(r#"{{"visible":true,"deviceId":"{device}"}}"#);
-    assert_eq!(visible(&of), Ok(Content::Note(DeviceId::parse(device), DeviceNote::Visible(true))));
-    assert_eq!(visible(r#"{"visible":true,"deviceId":"x"}"#), Err(FrameFault::Forbidden));
-    assert_eq!(visible(r#"{"visible":true,"deviceId":5}"#), Err(FrameFault::Payload));
-    assert_eq!(visible(r#"{"visible":1}"#), Err(FrameFault::Payload));
+    assert_eq!(visible(&of), Ok(Content::Note(DeviceId::parse(device), DeviceStateChange::Visible(true))));
+    assert_eq!(visible(r#"{"visible":true,"deviceId":"x"}"#), Err(FrameErrorCode::Forbidden));
+    assert_eq!(visible(r#"{"visible":true,"deviceId":5}"#), Err(FrameErrorCode::Payload));
+    assert_eq!(visible(r#"{"visible":1}"#), Err(FrameErrorCode::Payload));
     let directory = |length| {
         let payload = format!(r#"{{"projectDirectory":"{}"}}"#, "d".repeat(length));
         note("project-directory-updated", &payload)
     };
     assert!(directory(4096).is_ok());
-    assert_eq!(directory(4097), Err(FrameFault::Payload));
+    assert_eq!(directory(4097), Err(FrameErrorCode::Payload));
 }
 
 #[test]
-fn a_call_over_the_limit_is_answered_only_if_it_is_traced() {
+fn a_rate_limited_call_gets_an_error_only_if_it_has_a_traceparent() {
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let call = |trace: &str| {
         let text = format!(r#"{{"type":"rpc.request","id":1,"traceparent":"{trace}"}}"#);
-        limited_call(text.as_bytes(), &mut Vec::new())
+        rate_limited_call_id(text.as_bytes(), &mut Vec::new())
     };
-    assert_eq!(call(trace), id("1"));
+    assert_eq!(call(trace), parse_call_id("1"));
     for other in [
         "",
         "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331",
@@ -204,7 +211,7 @@ fn a_large_rate_limited_call_is_not_parsed() {
         let head = format!(r#"{{"type":"rpc.request","id":1,"traceparent":"{trace}","params":""#);
         format!("{head}{}\"}}", "x".repeat(bytes - head.len() - 2))
     };
-    let answered = |bytes| limited_call(call(bytes).as_bytes(), &mut Vec::new()).is_some();
+    let answered = |bytes| rate_limited_call_id(call(bytes).as_bytes(), &mut Vec::new()).is_some();
     assert!(answered(large::LARGE_BYTES) && !answered(large::LARGE_BYTES + 1));
 }
 
@@ -213,14 +220,14 @@ fn a_large_frame_of_too_many_members_is_not_read_to_its_end() {
     let members: Vec<String> = (0..1000).map(|number| format!("\"{number}\":0")).collect();
     let text = format!("{{{}}}", members.join(","));
     let mut large = large::LargeFrame::new(crate::engine::service::ConnId { slot: 0, generation: 0 }, text.into());
-    assert_eq!(large.walk(&PHONE, 2000), Err(FrameFault::Frame.into()));
+    assert_eq!(large.parse_more(&PHONE, 2000), Err(FrameErrorCode::Frame.into()));
 }
 
 #[test]
 fn an_oversized_string_makes_the_payload_invalid() {
     let long = "\\n".repeat(200 << 10);
     let update = |thread: &str| {
-        event(
+        event_frame(
             "chat:timeline-updated",
             &format!(
                 r#"{{"appSessionId":"s","threadId":"{thread}","authorizationGeneration":"g","settlementEpoch":2,"revision":3,"snapshot":1}}"#
@@ -228,5 +235,5 @@ fn an_oversized_string_makes_the_payload_invalid() {
         )
     };
     assert!(parse(&update("\\n"), &DESKTOP).is_ok());
-    assert_eq!(parse(&update(&long), &DESKTOP), Err(FrameFault::Payload));
+    assert_eq!(parse(&update(&long), &DESKTOP), Err(FrameErrorCode::Payload));
 }

@@ -14,7 +14,7 @@ use super::super::error::DeviceClose;
 use super::super::mail::{Address, Registration};
 use super::calls::Calls;
 use super::lease_table::LeaseTable;
-use super::notes::Notes;
+use super::unsaved_changes::UnsavedChanges;
 
 /// An account's devices, connections, calls and leases.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub struct Account {
     /// The revision of the last lease state encoded for a desktop.
     pub revision: u64,
     /// Unsaved state changes.
-    pub notes: Notes,
+    pub notes: UnsavedChanges,
     /// The cores with connections of this account.
     pub cores: RouteCores,
 }
@@ -126,7 +126,7 @@ impl Account {
             calls: Calls::default(),
             leases: LeaseTable::default(),
             revision: 0,
-            notes: Notes::default(),
+            notes: UnsavedChanges::default(),
             cores: RouteCores::default(),
         }
     }
@@ -145,7 +145,7 @@ impl Account {
 
     /// Asserts that only the records of disconnected devices remain.
     #[cfg(test)]
-    pub fn check_empty(&self) {
+    pub fn assert_empty(&self) {
         assert!(self.calls.is_empty() && self.leases.is_empty() && self.cores.is_empty(), "{self:?}");
         assert!(self.notes.is_empty(), "some changes are not saved: {self:?}");
         assert!(self.devices.values().all(|known| known.route.is_none() && known.waiting.is_none()), "{self:?}");

@@ -78,18 +78,18 @@ impl Calls {
 
     /// Matches a desktop's reply to its call, without checking the call's timeout. Returns the calling phone, or `None`
     /// if that connection has no such call or the reply is for another phone.
-    pub fn answer(
+    pub fn match_reply(
         &mut self,
         desktop: (DeviceId, Address),
         id: CallId,
         is_final: bool,
         is_for: impl FnOnce(DeviceId) -> bool,
     ) -> Option<DeviceId> {
-        self.answer_at(Now(0), desktop, id, is_final, is_for)
+        self.match_reply_at(Now(0), desktop, id, is_final, is_for)
     }
 
-    /// Matches a reply like [`Calls::answer`], but returns `None` if the call has timed out by `now`.
-    pub(super) fn answer_at(
+    /// Matches a reply like [`Calls::match_reply`], but returns `None` if the call has timed out by `now`.
+    pub(super) fn match_reply_at(
         &mut self,
         now: Now,
         desktop: (DeviceId, Address),
@@ -113,7 +113,7 @@ impl Calls {
 
     /// Ends calls like [`Calls::interrupt`], but does not return those that have timed out by `now`.
     pub(super) fn interrupt_at(&mut self, now: Now, desktop: DeviceId, at: Address) -> Vec<(DeviceId, CallId)> {
-        let first = (desktop, CallId::first());
+        let first = (desktop, CallId::min_value());
         let own = self.by_key.range(first..).take_while(|((of, _), _)| *of == desktop);
         let ended: Vec<CallKey> = own.filter(|(_, call)| call.desktop == at).map(|(key, _)| key.clone()).collect();
         let end = |key: CallKey| self.end(&key).filter(|call| !call.until.is_due(now)).map(|call| (call.phone, key.1));
@@ -147,7 +147,7 @@ mod tests {
 
     const AT: Address = Address { core: CoreId(0), conn: ConnId { slot: 0, generation: 0 } };
 
-    fn device(number: u128) -> DeviceId {
+    fn device_id(number: u128) -> DeviceId {
         DeviceId(Uuid::from_u128(number))
     }
 
@@ -156,14 +156,14 @@ mod tests {
         let limits = DeviceLimits { calls_max: 10, ..DeviceLimits::default() };
         let mut calls = Calls::default();
         let mut call = |phone: u128, number: u128| {
-            let id = CallId::of(scan((phone * 1000 + number).to_string().as_bytes()).unwrap().root).unwrap();
-            assert!(calls.begin((device(phone), id), (device(0), AT), Now(0), &limits));
+            let id = CallId::from_json(scan((phone * 1000 + number).to_string().as_bytes()).unwrap().root).unwrap();
+            assert!(calls.begin((device_id(phone), id), (device_id(0), AT), Now(0), &limits));
             calls.by_key.len()
         };
         assert_eq!((1..=11).map(|number| call(1, number)).max(), Some(10));
         let open = (2..=100).flat_map(|phone| (1..=10).map(move |number| (phone, number)));
         let most = open.map(|(phone, number)| call(phone, number)).max().unwrap();
         assert!(most <= 10 * 16 + 100, "{most}");
-        assert_eq!(calls.interrupt(device(0), AT).len(), most);
+        assert_eq!(calls.interrupt(device_id(0), AT).len(), most);
     }
 }

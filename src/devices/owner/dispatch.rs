@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use crate::store::accounts::ids::DeviceId;
-use crate::store::accounts::question::AccountQuestion;
+use crate::store::accounts::query::AccountQuery;
 use crate::store::accounts::rows::Presence;
 use crate::store::push::PushContent;
 
 use super::super::context::OwnerContext;
-use super::super::error::{CallFault, DeviceClose};
+use super::super::error::{CallError, DeviceClose};
 use super::super::frame::event::AlertText;
 use super::super::frame::{CallId, Content, RouteTag, insert_device_id};
 use super::super::mail::{Address, SocketCommand};
 use super::super::message;
-use super::super::questions::PendingQuestion;
+use super::super::pending_queries::PendingQuery;
 use super::account::{Account, KnownDevice};
 use super::{leases, presence};
 
@@ -36,9 +36,9 @@ pub fn handle_frame(
     }
     match content {
         Content::Nothing | Content::Heartbeat => {}
-        Content::Call(id) => call(context, account, (device, from), id, text),
+        Content::Call(id) => forward_call(context, account, (device, from), id, text),
         Content::Reply { id, is_final, route } => {
-            return reply(context, account, (device, from), (id, is_final, route), text);
+            return forward_reply(context, account, (device, from), (id, is_final, route), text);
         }
         Content::Event => broadcast(context, account, from, text),
         Content::Alert(alert) => {
@@ -47,27 +47,27 @@ pub fn handle_frame(
         }
         Content::Note(of, note) => {
             let text = if of.is_none() { insert_device_id(&text, device).unwrap_or(text) } else { text };
-            presence::save(context, account, of.unwrap_or(device), note, Some((from, Arc::new(text))));
+            presence::save_state_change(context, account, of.unwrap_or(device), note, Some((from, Arc::new(text))));
         }
         Content::Interest(session, is_active) => leases::set_interest(context, account, device, &session, is_active),
-        Content::Update(head) => leases::update(context, account, device, *head, text),
+        Content::Update(head) => leases::forward_update(context, account, device, *head, text),
     }
     true
 }
 
 fn broadcast(context: &mut OwnerContext<'_>, account: &Account, from: Address, text: Vec<u8>) {
-    context.tell_all(account.user, account.cores.iter(), Some(from), &Arc::new(text));
+    context.broadcast(account.user, account.cores.iter(), Some(from), &Arc::new(text));
 }
 
 fn push_alert(context: &mut OwnerContext<'_>, account: &Account, alert: AlertText) {
     if context.shared().push.is_some() {
         let AlertText { session, title, body } = alert;
         let content = PushContent::Alert { session_id: session, title, body };
-        context.ask(PendingQuestion::PushFor(account.user, content), AccountQuestion::PushTokens(account.user));
+        context.submit_query(PendingQuery::PushFor(account.user, content), AccountQuery::PushTokens(account.user));
     }
 }
 
-fn call(
+fn forward_call(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     (phone, from): (DeviceId, Address),
@@ -85,18 +85,18 @@ fn call(
     let fault = match (target, at) {
         (Some(desktop), Some(at)) => {
             if account.calls.begin((phone, id.clone()), (desktop, at), context.now(), context.limits()) {
-                context.tell(at, SocketCommand::Text(text));
+                context.send_command(at, SocketCommand::Text(text));
                 return;
             }
-            CallFault::Repeated
+            CallError::Repeated
         }
-        _ if desktop.is_some_and(may_reconnect) => CallFault::Reconnecting,
-        _ => CallFault::Offline,
+        _ if desktop.is_some_and(may_reconnect) => CallError::Reconnecting,
+        _ => CallError::Offline,
     };
-    context.tell(from, SocketCommand::Text(message::call_error(&id, fault)));
+    context.send_command(from, SocketCommand::Text(message::call_error(&id, fault)));
 }
 
-fn reply(
+fn forward_reply(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     desktop: (DeviceId, Address),
@@ -104,11 +104,11 @@ fn reply(
     text: Vec<u8>,
 ) -> bool {
     let (shared, user) = (context.shared(), account.user);
-    let is_for = |phone| route.is_none_or(|route| route == shared.tag_of(user, phone));
-    let Some(phone) = account.calls.answer_at(context.now(), desktop, id, is_final, is_for) else { return false };
+    let is_for = |phone| route.is_none_or(|route| route == shared.route_tag(user, phone));
+    let Some(phone) = account.calls.match_reply_at(context.now(), desktop, id, is_final, is_for) else { return false };
     // Replies are not buffered for a disconnected phone.
     if let Some(route) = account.route(phone) {
-        context.tell(route.at, SocketCommand::Text(text));
+        context.send_command(route.at, SocketCommand::Text(text));
     }
     true
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crate::base::time::{Deadline, Now};
 use crate::store::accounts::ids::DeviceId;
 
-use super::super::timeline::WaitingBytes;
+use super::super::update_queue::QueuedByteCounter;
 
 /// When a lease expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,22 +37,22 @@ pub struct LeaseState {
 
 /// An account's leases, by desktop and session.
 #[derive(Debug, Default)]
-pub struct LeaseTable(BTreeMap<DeviceId, BTreeMap<Box<str>, SessionLeases>>, WaitingBytes);
+pub struct LeaseTable(BTreeMap<DeviceId, BTreeMap<Box<str>, SessionLeases>>, QueuedByteCounter);
 
 impl SessionLeases {
-    fn alive(&self, now: Now) -> impl Iterator<Item = (DeviceId, LeaseEnd)> {
+    fn active_leases(&self, now: Now) -> impl Iterator<Item = (DeviceId, LeaseEnd)> {
         self.by_phone.iter().map(|(phone, until)| (*phone, *until)).filter(move |(_, until)| !until.at.is_due(now))
     }
 
     fn state(&self, now: Now) -> LeaseState {
-        let until = self.alive(now).map(|(_, until)| until).max();
+        let until = self.active_leases(now).map(|(_, until)| until).max();
         LeaseState { authorization: self.authorization.clone(), until }
     }
 }
 
 impl LeaseTable {
     /// Returns the counter of the update bytes that are queued under this account's leases.
-    pub(super) const fn waiting_bytes(&self) -> &WaitingBytes {
+    pub(super) const fn queued_update_bytes(&self) -> &QueuedByteCounter {
         &self.1
     }
 
@@ -66,7 +66,7 @@ impl LeaseTable {
         authorization: impl FnOnce() -> Box<str>,
     ) -> LeaseState {
         let sessions = self.0.entry(desktop).or_default();
-        sessions.retain(|_, leases| leases.alive(now).next().is_some());
+        sessions.retain(|_, leases| leases.active_leases(now).next().is_some());
         let new = || SessionLeases { authorization: authorization(), by_phone: BTreeMap::new() };
         let leases = sessions.entry(session.into()).or_insert_with(new);
         leases.by_phone.insert(phone, until);
@@ -90,13 +90,13 @@ impl LeaseTable {
 
     /// Returns whether a phone has an active lease on a session.
     #[must_use]
-    pub fn holds(&self, desktop: DeviceId, session: &str, phone: DeviceId, now: Now) -> bool {
+    pub fn has_active_lease(&self, desktop: DeviceId, session: &str, phone: DeviceId, now: Now) -> bool {
         let leases = self.0.get(&desktop).and_then(|sessions| sessions.get(session));
-        leases.is_some_and(|leases| leases.alive(now).any(|(holder, _)| holder == phone))
+        leases.is_some_and(|leases| leases.active_leases(now).any(|(holder, _)| holder == phone))
     }
 
     /// Returns a desktop's sessions with active leases.
-    pub fn of(&self, desktop: DeviceId, now: Now) -> impl Iterator<Item = (&str, LeaseState)> {
+    pub fn leased_sessions(&self, desktop: DeviceId, now: Now) -> impl Iterator<Item = (&str, LeaseState)> {
         let sessions = self.0.get(&desktop).into_iter().flatten();
         sessions
             .map(move |(session, leases)| (&**session, leases.state(now)))
@@ -104,7 +104,7 @@ impl LeaseTable {
     }
 
     /// Returns the phones with an active lease on a session, if `authorization` is current.
-    pub fn phones(
+    pub fn subscribed_phones(
         &self,
         desktop: DeviceId,
         session: &str,
@@ -113,7 +113,7 @@ impl LeaseTable {
     ) -> impl Iterator<Item = DeviceId> {
         let leases = self.0.get(&desktop).and_then(|sessions| sessions.get(session));
         let current = leases.filter(|leases| *leases.authorization == *authorization);
-        current.into_iter().flat_map(move |leases| leases.alive(now)).map(|(phone, _)| phone)
+        current.into_iter().flat_map(move |leases| leases.active_leases(now)).map(|(phone, _)| phone)
     }
 
     /// Returns whether there are no leases, not even expired ones.
@@ -131,11 +131,11 @@ mod tests {
 
     const DESKTOP: DeviceId = DeviceId(Uuid::nil());
 
-    fn end(at: u64) -> LeaseEnd {
+    fn lease_end(at: u64) -> LeaseEnd {
         LeaseEnd { at: Deadline(at), epoch_ms: at }
     }
 
-    fn phone(number: u128) -> DeviceId {
+    fn phone_id(number: u128) -> DeviceId {
         DeviceId(Uuid::from_u128(number))
     }
 
@@ -144,8 +144,8 @@ mod tests {
         let mut table = LeaseTable::default();
         let mut issued = 0;
         let mut grant = |table: &mut LeaseTable, number, at: u64| {
-            let until = end(at + 60);
-            let state = table.grant(DESKTOP, "s", (phone(number), until), Now(at), || {
+            let until = lease_end(at + 60);
+            let state = table.grant(DESKTOP, "s", (phone_id(number), until), Now(at), || {
                 issued += 1;
                 issued.to_string().into()
             });
@@ -154,15 +154,15 @@ mod tests {
         assert_eq!(grant(&mut table, 1, 0), (1, 60));
         assert_eq!(grant(&mut table, 2, 30), (1, 90));
         assert_eq!(grant(&mut table, 1, 31), (1, 91));
-        let left = table.end(DESKTOP, "s", phone(1), Now(40)).unwrap();
-        assert_eq!(left, LeaseState { authorization: "1".into(), until: Some(end(90)) });
+        let left = table.end(DESKTOP, "s", phone_id(1), Now(40)).unwrap();
+        assert_eq!(left, LeaseState { authorization: "1".into(), until: Some(lease_end(90)) });
         let shows = |table: &LeaseTable, authorization: &str, at| {
-            table.phones(DESKTOP, "s", authorization, Now(at)).collect::<Vec<_>>()
+            table.subscribed_phones(DESKTOP, "s", authorization, Now(at)).collect::<Vec<_>>()
         };
-        assert_eq!((shows(&table, "1", 89), shows(&table, "2", 89)), (vec![phone(2)], vec![]));
-        assert_eq!((shows(&table, "1", 90), table.of(DESKTOP, Now(90)).count()), (vec![], 0));
+        assert_eq!((shows(&table, "1", 89), shows(&table, "2", 89)), (vec![phone_id(2)], vec![]));
+        assert_eq!((shows(&table, "1", 90), table.leased_sessions(DESKTOP, Now(90)).count()), (vec![], 0));
         assert_eq!(grant(&mut table, 2, 90), (2, 150), "a grant after the expiry should start a new lease");
-        assert_eq!(table.end(DESKTOP, "s", phone(2), Now(150)), None, "the lease has already expired");
+        assert_eq!(table.end(DESKTOP, "s", phone_id(2), Now(150)), None, "the lease has already expired");
         assert!(table.is_empty());
     }
 }

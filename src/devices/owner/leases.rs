@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::store::accounts::fairness::is_within_share;
+use crate::store::accounts::fairness::is_within_fair_share;
 use crate::store::accounts::ids::DeviceId;
 
 use super::super::context::OwnerContext;
-use super::super::frame::event::UpdateHead;
+use super::super::frame::event::UpdateMetadata;
 use super::super::mail::SocketCommand;
 use super::super::message::InterestState;
-use super::super::timeline::TimelineUpdate;
+use super::super::update_queue::TimelineUpdate;
 use super::account::Account;
 use super::lease_table::{LeaseEnd, LeaseState};
 
@@ -22,10 +22,11 @@ pub fn set_interest(
     is_active: bool,
 ) {
     let Some(route) = account.route(phone) else { return };
-    let is_held = route.target.is_some_and(|desktop| account.leases.holds(desktop, session, phone, context.now()));
+    let is_held =
+        route.target.is_some_and(|desktop| account.leases.has_active_lease(desktop, session, phone, context.now()));
     // `active:false` ends only the lease that it names. A new lease replaces the previous one, even an expired one.
     if is_active != is_held {
-        end(context, account, phone);
+        end_lease(context, account, phone);
     }
     if !is_active {
         return;
@@ -39,15 +40,15 @@ pub fn set_interest(
     let address = route.at;
     let authorization = || context.shared().secrets.uuid().to_string().into();
     let lease_state = account.leases.grant(desktop, session, (phone, until), now, authorization);
-    context.tell(address, SocketCommand::Lease(Some((session.into(), until.at))));
+    context.send_command(address, SocketCommand::Lease(Some((session.into(), until.at))));
     notify_desktop(context, account, desktop, session, &lease_state);
 }
 
 /// Ends a phone's lease, if any.
-pub fn end(context: &mut OwnerContext<'_>, account: &mut Account, phone: DeviceId) {
+pub fn end_lease(context: &mut OwnerContext<'_>, account: &mut Account, phone: DeviceId) {
     let Some(route) = account.devices.get_mut(&phone).and_then(|known| known.route.as_mut()) else { return };
     let (at, Some(desktop), Some(session)) = (route.at, route.target, route.shows.take()) else { return };
-    context.tell(at, SocketCommand::Lease(None));
+    context.send_command(at, SocketCommand::Lease(None));
     if let Some(lease_state) = account.leases.end(desktop, &session, phone, context.now()) {
         notify_desktop(context, account, desktop, &session, &lease_state);
     }
@@ -62,7 +63,7 @@ fn notify_desktop(
 ) {
     let text = encode_state(context, account, session, lease_state);
     if let Some(route) = account.desktop(desktop).and_then(|known| known.route.as_ref()) {
-        context.tell(route.at, SocketCommand::Text(text));
+        context.send_command(route.at, SocketCommand::Text(text));
     }
 }
 
@@ -80,21 +81,27 @@ fn encode_state(context: &OwnerContext<'_>, account: &mut Account, session: &str
 }
 
 /// Encodes the lease state of each of a desktop's leased sessions.
-pub fn encode_all(context: &OwnerContext<'_>, account: &mut Account, desktop: DeviceId) -> Vec<Vec<u8>> {
-    let leased = account.leases.of(desktop, context.now());
+pub fn encode_all_states(context: &OwnerContext<'_>, account: &mut Account, desktop: DeviceId) -> Vec<Vec<u8>> {
+    let leased = account.leases.leased_sessions(desktop, context.now());
     let leased: Vec<(String, LeaseState)> =
         leased.map(|(session, lease_state)| (session.to_owned(), lease_state)).collect();
     leased.iter().map(|(session, lease_state)| encode_state(context, account, session, lease_state)).collect()
 }
 
 /// Forwards a desktop's update to the subscribed phones, or drops it if the account has used its share of the memory.
-pub fn update(context: &mut OwnerContext<'_>, account: &Account, desktop: DeviceId, head: UpdateHead, text: Vec<u8>) {
-    let phones = account.leases.phones(desktop, &head.session, &head.authorization, context.now());
+pub fn forward_update(
+    context: &mut OwnerContext<'_>,
+    account: &Account,
+    desktop: DeviceId,
+    head: UpdateMetadata,
+    text: Vec<u8>,
+) {
+    let phones = account.leases.subscribed_phones(desktop, &head.session, &head.authorization, context.now());
     let routes: Vec<_> = phones.filter_map(|phone| account.route(phone)).map(|route| route.at).collect();
-    let (all_bytes, own_bytes) = (&context.shared().waiting_bytes, account.leases.waiting_bytes());
+    let (all_bytes, own_bytes) = (&context.shared().waiting_bytes, account.leases.queued_update_bytes());
     let free = context.limits().waiting_bytes_max.saturating_sub(all_bytes.get());
     // An account may always have one update queued if it fits. Further ones must stay within its share.
-    let is_fair = own_bytes.get() == 0 || is_within_share(own_bytes.get(), free.saturating_sub(text.len()));
+    let is_fair = own_bytes.get() == 0 || is_within_fair_share(own_bytes.get(), free.saturating_sub(text.len()));
     if routes.is_empty() {
         return;
     }
@@ -102,8 +109,8 @@ pub fn update(context: &mut OwnerContext<'_>, account: &Account, desktop: Device
         let core = usize::from(context.shared().owners.owner_of(account.user.0.as_bytes()).0);
         return context.shared().metrics.core(core).device_updates_dropped.add(routes.len() as u64);
     }
-    let update = Arc::new(TimelineUpdate::new(head, text, all_bytes.clone()).charged_to(own_bytes));
+    let update = Arc::new(TimelineUpdate::new(head, text, all_bytes.clone()).with_account_counter(own_bytes));
     for at in routes {
-        context.tell(at, SocketCommand::Update(Arc::clone(&update)));
+        context.send_command(at, SocketCommand::Update(Arc::clone(&update)));
     }
 }

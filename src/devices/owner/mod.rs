@@ -8,9 +8,9 @@ pub mod calls;
 mod dispatch;
 pub mod lease_table;
 mod leases;
-pub mod notes;
 mod presence;
-pub mod registering;
+pub mod registration;
+pub mod unsaved_changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,18 +19,19 @@ use uuid::Uuid;
 
 use crate::base::time::Deadline;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
-use crate::store::accounts::question::{AccountAnswer, AccountQuestion};
+use crate::store::accounts::query::{AccountQuery, AccountQueryResult};
 use crate::store::accounts::rows::DeviceKind;
 
 use super::api::{self, RequestKind};
 use super::context::OwnerContext;
-use super::error::{DeviceClose, FrameFault, RegistrationFault};
+use super::error::{DeviceClose, FrameErrorCode, RegistrationError};
 use super::frame::Content;
 use super::mail::{AccountRequest, Address, DeviceMail, Registration, SocketCommand};
 use super::message;
-use super::questions::PendingQuestion;
+use super::pending_queries::PendingQuery;
+pub use crate::devices::compat::owner::*;
 use account::Account;
-use notes::NoteTicket;
+use unsaved_changes::ChangeTicket;
 
 /// The delay before failed saves are retried.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -71,7 +72,7 @@ impl AccountOwner {
         self.has_successor = true;
     }
 
-    fn account(&mut self, user: UserId) -> &mut Account {
+    fn account_or_insert(&mut self, user: UserId) -> &mut Account {
         self.accounts.entry(user).or_insert_with(|| Account::new(user))
     }
 
@@ -79,29 +80,29 @@ impl AccountOwner {
     pub fn register(&mut self, context: &mut OwnerContext<'_>, registration: Box<Registration>) {
         let at = registration.at;
         let device = Some(registration.device).filter(|device| !device.0.is_nil());
-        let question = AccountQuestion::Registration { credential: registration.bearer.credential, device };
+        let question = AccountQuery::Registration { credential: registration.bearer.credential, device };
         self.sweep.get_or_insert((context.now().after(context.limits().sweep_interval), UserId(Uuid::nil())));
         self.registering.insert(at, registration);
-        context.ask(PendingQuestion::Registration(at), question);
+        context.submit_query(PendingQuery::Registration(at), question);
     }
 
     /// Admits or refuses a registration, given the result of its lookup.
-    pub fn validate(&mut self, context: &mut OwnerContext<'_>, at: Address, answer: AccountAnswer) {
+    pub fn validate(&mut self, context: &mut OwnerContext<'_>, at: Address, answer: AccountQueryResult) {
         // The connection may have closed meanwhile.
         let Some(mut registration) = self.registering.remove(&at) else { return };
         if self.is_draining {
-            return context.tell(at, SocketCommand::Refused(RegistrationFault::Draining));
+            return context.send_command(at, SocketCommand::Refused(RegistrationError::Draining));
         }
         let (user, device) = (registration.bearer.user, registration.route_id());
-        match registering::validate(&registration, answer) {
-            Err(fault) => context.tell(at, SocketCommand::Refused(fault)),
-            Ok(false) => context.tell(at, SocketCommand::Close(DeviceClose::Revoked)),
+        match registration::validate(&registration, answer) {
+            Err(fault) => context.send_command(at, SocketCommand::Refused(fault)),
+            Ok(false) => context.send_command(at, SocketCommand::Close(DeviceClose::Revoked)),
             Ok(true) => {
                 if device != registration.device {
                     // A listener is tracked like a phone: it is never called, and its presence is not announced.
                     (registration.device, registration.kind) = (device, DeviceKind::Phone);
                 }
-                if let Some(next_at) = registering::admit(context, self.account(user), registration) {
+                if let Some(next_at) = registration::admit(context, self.account_or_insert(user), registration) {
                     self.timers.insert((next_at, Timer::Admit(user, device)));
                 }
             }
@@ -109,7 +110,7 @@ impl AccountOwner {
     }
 
     /// Handles a device's frame. Returns false for a reply that matches no open call.
-    pub fn hear(
+    pub fn handle_frame(
         &mut self,
         context: &mut OwnerContext<'_>,
         (user, device): (UserId, DeviceId),
@@ -122,40 +123,40 @@ impl AccountOwner {
     }
 
     /// Handles a device's disconnect.
-    pub fn leave(&mut self, context: &mut OwnerContext<'_>, user: UserId, device: DeviceId, from: Address) {
+    pub fn handle_disconnect(&mut self, context: &mut OwnerContext<'_>, user: UserId, device: DeviceId, from: Address) {
         self.registering.remove(&from);
         let Some(account) = self.accounts.get_mut(&user).filter(|_| !self.is_draining) else { return };
-        registering::withdraw(account, device, from);
-        if let Some(until) = presence::leave(context, account, device, from) {
+        registration::withdraw(account, device, from);
+        if let Some(until) = presence::handle_disconnect(context, account, device, from) {
             self.timers.insert((until, Timer::GraceOver(user, device)));
         }
     }
 
     /// Starts an HTTP request's database query.
-    pub fn request(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
+    pub fn start_request(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
         let AccountRequest { at, user, question } = request;
-        context.ask(PendingQuestion::Request(user, Some(at), api::kind_of(&question)), question);
+        context.submit_query(PendingQuery::Request(user, Some(at), api::request_kind(&question)), question);
     }
 
     /// Responds to an HTTP request whose query finished or timed out. First disconnects a deleted or disabled device.
-    pub fn answer_request(
+    pub fn respond_to_request(
         &mut self,
         context: &mut OwnerContext<'_>,
         user: UserId,
         to: Option<Address>,
         kind: RequestKind,
-        answer: &AccountAnswer,
+        answer: &AccountQueryResult,
     ) {
         if let Some(account) = self.accounts.get_mut(&user) {
             match (kind, answer) {
                 // Not found but connected: an earlier request deleted the device, and its result was lost.
-                (RequestKind::Forget(device), AccountAnswer::Found(found))
+                (RequestKind::Forget(device), AccountQueryResult::Found(found))
                     if *found || account.route(device).is_some() =>
                 {
-                    presence::forget(context, account, device);
+                    presence::handle_device_deletion(context, account, device);
                 }
-                (_, AccountAnswer::Changed(Some(device))) if !device.relay_enabled => {
-                    presence::close(context, account, device.id, DeviceClose::Disabled);
+                (_, AccountQueryResult::Changed(Some(device))) if !device.relay_enabled => {
+                    presence::close_device_connections(context, account, device.id, DeviceClose::Disabled);
                 }
                 _ => {}
             }
@@ -167,49 +168,56 @@ impl AccountOwner {
 
     /// Handles the result of saving a state change. The change is broadcast unless the account has no such device or a
     /// newer value was already broadcast. A failed save is retried.
-    pub fn noted(&mut self, context: &mut OwnerContext<'_>, user: UserId, ticket: &NoteTicket, answer: &AccountAnswer) {
+    pub fn on_save_result(
+        &mut self,
+        context: &mut OwnerContext<'_>,
+        user: UserId,
+        ticket: &ChangeTicket,
+        answer: &AccountQueryResult,
+    ) {
         let Some(account) = self.accounts.get_mut(&user) else { return };
         let is_outdated = account.notes.is_outdated(ticket);
-        if !matches!(answer, AccountAnswer::Failed(_)) {
-            account.notes.done(ticket);
-        } else if account.notes.failed(ticket) {
+        if !matches!(answer, AccountQueryResult::Failed(_)) {
+            account.notes.finish_save(ticket);
+        } else if account.notes.record_failed_save(ticket) {
             self.timers.insert((context.now().after(SAVE_RETRY_DELAY), Timer::Save(user)));
         }
         let Some((from, text)) = ticket.said.as_ref().filter(|_| !is_outdated) else { return };
-        if *answer == AccountAnswer::Found(false) {
-            return context.tell(*from, SocketCommand::Text(message::frame_error(&FrameFault::Forbidden.into())));
+        if *answer == AccountQueryResult::Found(false) {
+            return context
+                .send_command(*from, SocketCommand::Text(message::frame_error(&FrameErrorCode::Forbidden.into())));
         }
-        presence::announce(context, account, ticket, *from, text);
+        presence::broadcast_state_change(context, account, ticket, *from, text);
     }
 
     /// Closes the connections and resume sessions of a revoked token or key.
     pub fn revoke(&mut self, context: &mut OwnerContext<'_>, user: UserId, credential: CredentialId) {
         if let Some(account) = self.accounts.get_mut(&user).filter(|_| !self.is_draining) {
-            presence::revoke(context, account, credential);
+            presence::close_revoked_connections(context, account, credential);
         }
     }
 
     /// Sweeps and fires due timers, up to the limits per iteration. Returns whether more timers may be due.
-    pub fn go_on(&mut self, context: &mut OwnerContext<'_>) -> bool {
-        self.sweep(context);
+    pub fn run_due_timers(&mut self, context: &mut OwnerContext<'_>) -> bool {
+        self.sweep_expired(context);
         for _ in 0..TIMERS_PER_TURN {
             let Some(&(at, timer)) = self.timers.first().filter(|(at, _)| at.is_due(context.now())) else {
                 return false;
             };
             self.timers.remove(&(at, timer));
             if !self.is_draining {
-                self.fire(context, timer);
+                self.fire_timer(context, timer);
             }
         }
         true
     }
 
-    fn fire(&mut self, context: &mut OwnerContext<'_>, timer: Timer) {
+    fn fire_timer(&mut self, context: &mut OwnerContext<'_>, timer: Timer) {
         let (Timer::GraceOver(user, _) | Timer::Admit(user, _) | Timer::Save(user)) = timer;
         let Some(account) = self.accounts.get_mut(&user) else { return };
         match timer {
-            Timer::GraceOver(_, device) => presence::end_grace(context, account, device),
-            Timer::Admit(_, device) => registering::admit_waiting(context, account, device),
+            Timer::GraceOver(_, device) => presence::end_grace_period(context, account, device),
+            Timer::Admit(_, device) => registration::admit_waiting(context, account, device),
             Timer::Save(_) => {
                 presence::retry_saves(context, account, SAVE_RETRIES_MAX);
                 if account.notes.will_retry() {
@@ -220,7 +228,7 @@ impl AccountOwner {
     }
 
     /// Removes expired calls and resume sessions from the next few accounts.
-    fn sweep(&mut self, context: &OwnerContext<'_>) {
+    fn sweep_expired(&mut self, context: &OwnerContext<'_>) {
         let now = context.now();
         let Some((_, from)) = self.sweep.filter(|(at, _)| at.is_due(now)) else { return };
         let mut accounts = self.accounts.range_mut(from..);
@@ -236,7 +244,7 @@ impl AccountOwner {
 
     /// Returns when the next timer or sweep is due.
     #[must_use]
-    pub fn next_at(&self) -> Option<Deadline> {
+    pub fn next_deadline(&self) -> Option<Deadline> {
         let timer = self.timers.first().map(|(at, _)| *at);
         timer.into_iter().chain(self.sweep.map(|(at, _)| at)).min()
     }
@@ -246,12 +254,12 @@ impl AccountOwner {
         self.is_draining = true;
         for account in self.accounts.values_mut() {
             for waiting in account.devices.values_mut().filter_map(|known| known.waiting.take()) {
-                context.tell(waiting.at, SocketCommand::Refused(RegistrationFault::Draining));
+                context.send_command(waiting.at, SocketCommand::Refused(RegistrationError::Draining));
             }
             presence::retry_saves(context, account, usize::MAX);
         }
         if !self.accounts.is_empty() && !self.has_successor {
-            context.ask(PendingQuestion::AllOffline, AccountQuestion::AllOffline);
+            context.submit_query(PendingQuery::AllOffline, AccountQuery::AllOffline);
         }
     }
 
@@ -263,8 +271,8 @@ impl AccountOwner {
 
     /// Asserts that only the records of disconnected devices remain.
     #[cfg(test)]
-    pub fn check_empty(&self) {
+    pub fn assert_empty(&self) {
         assert!(self.registering.is_empty());
-        self.accounts.values().for_each(Account::check_empty);
+        self.accounts.values().for_each(Account::assert_empty);
     }
 }

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use crate::base::time::Deadline;
 use crate::store::accounts::ids::{CredentialId, DeviceId};
-use crate::store::accounts::question::AccountQuestion;
-use crate::store::accounts::rows::{DeviceKind, DeviceNote, Presence};
+use crate::store::accounts::query::AccountQuery;
+use crate::store::accounts::rows::{DeviceKind, DeviceStateChange, Presence};
 
 use super::super::context::OwnerContext;
-use super::super::error::{CallFault, DeviceClose};
+use super::super::error::{CallError, DeviceClose};
 use super::super::mail::{Address, SocketCommand, listener_id};
 use super::super::message;
-use super::super::questions::PendingQuestion;
+use super::super::pending_queries::PendingQuery;
 use super::account::{Account, KnownDevice};
 use super::leases;
-use super::notes::NoteTicket;
+use super::unsaved_changes::ChangeTicket;
 
 /// Sets and saves a device's presence. A desktop's presence is also broadcast.
-pub fn set(
+pub fn set_presence(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     device: DeviceId,
@@ -28,54 +28,55 @@ pub fn set(
     known.presence = presence;
     if known.kind == DeviceKind::Desktop {
         let text = Arc::new(message::device_status(device, presence, context.shared().instance));
-        context.tell_all(account.user, account.cores.iter(), except, &text);
+        context.broadcast(account.user, account.cores.iter(), except, &text);
     }
-    save(context, account, device, DeviceNote::Presence(presence, context.epoch_ms()), None);
+    save_state_change(context, account, device, DeviceStateChange::Presence(presence, context.epoch_ms()), None);
 }
 
 /// Saves a state change. The frame in `said` is broadcast afterwards, or at once while the database is failing.
-pub fn save(
+pub fn save_state_change(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     device: DeviceId,
-    note: DeviceNote,
+    note: DeviceStateChange,
     said: Option<(Address, Arc<Vec<u8>>)>,
 ) {
-    let mut ticket = account.notes.begin(device, note.clone(), said, context.limits().devices_max);
+    let mut ticket = account.notes.begin_save(device, note.clone(), said, context.limits().devices_max);
     if account.notes.is_failing()
         && let Some((from, text)) = ticket.said.take()
     {
-        announce(context, account, &ticket, from, &text);
+        broadcast_state_change(context, account, &ticket, from, &text);
     }
-    store(context, account, ticket, note);
+    submit_save_query(context, account, ticket, note);
 }
 
 /// Sends a note to the database. A `Connected` note also records which credential the device uses.
-fn store(context: &mut OwnerContext<'_>, account: &Account, ticket: NoteTicket, note: DeviceNote) {
-    let route = account.route(ticket.device).filter(|_| matches!(note, DeviceNote::Presence(Presence::Connected, _)));
-    let mut question = AccountQuestion::Note { user: account.user, device: ticket.device, note };
+fn submit_save_query(context: &mut OwnerContext<'_>, account: &Account, ticket: ChangeTicket, note: DeviceStateChange) {
+    let route =
+        account.route(ticket.device).filter(|_| matches!(note, DeviceStateChange::Presence(Presence::Connected, _)));
+    let mut question = AccountQuery::Note { user: account.user, device: ticket.device, note };
     if let Some(route) = route {
         question = question.with_credential(route.credential);
     }
-    context.ask(PendingQuestion::Note(account.user, ticket), question);
+    context.submit_query(PendingQuery::Note(account.user, ticket), question);
 }
 
 /// Retries up to `most` failed saves.
 pub fn retry_saves(context: &mut OwnerContext<'_>, account: &mut Account, most: usize) {
     for (ticket, note) in account.notes.retry(most) {
-        store(context, account, ticket, note);
+        submit_save_query(context, account, ticket, note);
     }
 }
 
 /// Broadcasts a state change, and disconnects a desktop that made itself invisible.
-pub fn announce(
+pub fn broadcast_state_change(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
-    ticket: &NoteTicket,
+    ticket: &ChangeTicket,
     from: Address,
     text: &Arc<Vec<u8>>,
 ) {
-    context.tell_all(account.user, account.cores.iter(), Some(from), text);
+    context.broadcast(account.user, account.cores.iter(), Some(from), text);
     let desktop = account.desktop(ticket.device).and_then(|known| known.route.as_ref());
     if ticket.hides && desktop.is_some_and(|route| route.at == from) {
         close_route(context, account, ticket.device, DeviceClose::Hidden);
@@ -84,20 +85,20 @@ pub fn announce(
 
 /// Cleans up after a device's connection: fails a desktop's unfinished calls, or ends a phone's lease. Does not change
 /// the device's status.
-pub fn end_route(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
-    leases::end(context, account, device);
+pub fn clean_up_connection(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+    leases::end_lease(context, account, device);
     let Some(known) = account.devices.get_mut(&device) else { return };
     let Some(route) = known.route.take() else { return };
     account.cores.remove(route.at.core);
     for (phone, id) in account.calls.interrupt_at(context.now(), device, route.at) {
         if let Some(phone) = account.route(phone) {
-            context.tell(phone.at, SocketCommand::Text(message::call_error(&id, CallFault::Interrupted)));
+            context.send_command(phone.at, SocketCommand::Text(message::call_error(&id, CallError::Interrupted)));
         }
     }
 }
 
 /// Handles a disconnect. Returns the end of the grace period, if one starts.
-pub fn leave(
+pub fn handle_disconnect(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     device: DeviceId,
@@ -105,32 +106,37 @@ pub fn leave(
 ) -> Option<Deadline> {
     let route = account.route(device).filter(|route| route.at == from)?;
     let is_forgotten = route.closing == Some(DeviceClose::Forgotten);
-    end_route(context, account, device);
+    clean_up_connection(context, account, device);
     if is_forgotten {
         remove_deleted(context, account, device);
         return None;
     }
     if account.devices.get(&device)?.kind == DeviceKind::Phone {
-        set(context, account, device, Presence::Offline, None);
+        set_presence(context, account, device, Presence::Offline, None);
         return None;
     }
     let back_by = context.now().after(context.limits().grace_time);
     account.devices.get_mut(&device)?.back_by = back_by;
-    set(context, account, device, Presence::Reconnecting, None);
+    set_presence(context, account, device, Presence::Reconnecting, None);
     Some(back_by)
 }
 
 /// Marks a desktop offline if its latest grace period is over.
-pub fn end_grace(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+pub fn end_grace_period(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let is_away = |known: &KnownDevice| known.presence == Presence::Reconnecting && known.back_by.is_due(context.now());
     if account.devices.get(&device).is_some_and(is_away) {
-        set(context, account, device, Presence::Offline, None);
+        set_presence(context, account, device, Presence::Offline, None);
     }
 }
 
 /// Closes the connections of a device and of its listeners, including those that wait to register. Their state is
 /// removed once they have closed.
-pub fn close(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId, why: DeviceClose) {
+pub fn close_device_connections(
+    context: &mut OwnerContext<'_>,
+    account: &mut Account,
+    device: DeviceId,
+    why: DeviceClose,
+) {
     let listeners = account.devices.iter().filter_map(|(id, known)| {
         let waiting = known.waiting.as_ref().map(|waiting| waiting.bearer.credential);
         let credential = known.route.as_ref().map(|route| route.credential).or(waiting)?;
@@ -138,7 +144,7 @@ pub fn close(context: &mut OwnerContext<'_>, account: &mut Account, device: Devi
     });
     for id in listeners.chain([device]).collect::<Vec<_>>() {
         if let Some(waiting) = account.devices.get_mut(&id).and_then(|known| known.waiting.take()) {
-            context.tell(waiting.at, SocketCommand::Close(why));
+            context.send_command(waiting.at, SocketCommand::Close(why));
         }
         close_route(context, account, id, why);
     }
@@ -147,15 +153,15 @@ pub fn close(context: &mut OwnerContext<'_>, account: &mut Account, device: Devi
 fn close_route(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId, why: DeviceClose) {
     if let Some(route) = account.devices.get_mut(&device).and_then(|known| known.route.as_mut()) {
         route.closing = route.closing.filter(|first| *first == DeviceClose::Forgotten).or(Some(why));
-        context.tell(route.at, SocketCommand::Close(why));
+        context.send_command(route.at, SocketCommand::Close(why));
     }
 }
 
 /// Announces a device's deletion, disconnects the device and ends its resume session.
-pub fn forget(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+pub fn handle_device_deletion(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let text = Arc::new(message::device_unlinked(device));
-    context.tell_all(account.user, account.cores.iter(), None, &text);
-    close(context, account, device, DeviceClose::Forgotten);
+    context.broadcast(account.user, account.cores.iter(), None, &text);
+    close_device_connections(context, account, device, DeviceClose::Forgotten);
     let Some(known) = account.devices.get_mut(&device) else { return };
     known.resume = None;
     // Without a connection, no later `leave` will remove the device.
@@ -172,18 +178,24 @@ fn remove_deleted(context: &mut OwnerContext<'_>, account: &mut Account, device:
     if known.waiting.is_none() {
         account.devices.remove(&device);
     }
-    save(context, account, device, DeviceNote::Presence(Presence::Offline, context.epoch_ms()), None);
+    save_state_change(
+        context,
+        account,
+        device,
+        DeviceStateChange::Presence(Presence::Offline, context.epoch_ms()),
+        None,
+    );
 }
 
 /// Closes the connections and resume sessions of a revoked token or key.
-pub fn revoke(context: &mut OwnerContext<'_>, account: &mut Account, credential: CredentialId) {
+pub fn close_revoked_connections(context: &mut OwnerContext<'_>, account: &mut Account, credential: CredentialId) {
     let devices: Vec<DeviceId> = account.devices.keys().copied().collect();
     for device in devices {
         let Some(known) = account.devices.get_mut(&device) else { continue };
         known.resume.take_if(|session| session.credential == credential);
         // The waiting registration and the connection may use different credentials.
         if let Some(waiting) = known.waiting.take_if(|waiting| waiting.bearer.credential == credential) {
-            context.tell(waiting.at, SocketCommand::Close(DeviceClose::Revoked));
+            context.send_command(waiting.at, SocketCommand::Close(DeviceClose::Revoked));
         }
         if known.route.as_ref().is_some_and(|route| route.credential == credential) {
             close_route(context, account, device, DeviceClose::Revoked);

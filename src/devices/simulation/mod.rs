@@ -1,14 +1,14 @@
 //! Deterministic simulations of the device relay.
 //!
-//! Devices of two accounts act at random on several cores, with slow sockets and a failing database (`world.rs`).
+//! Devices of two accounts act at random on several cores, with slow sockets and a failing database (`random_actions.rs`).
 //! `peer.rs` checks every frame that they receive. `timeouts.rs` and `resource_limits.rs` hold scripted scenarios.
 //!
 //! A failing run prints its seed. Repeat it with `AEP_SIMULATION_SEED=17 cargo test devices::simulation`.
 
 mod peer;
+mod random_actions;
 mod resource_limits;
 mod timeouts;
-mod world;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,10 +19,10 @@ use super::secrets::Secrets;
 use super::shared::DevicesShared;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
-use crate::protocol::simulation::machine::Machine;
-use crate::protocol::simulation::{each_seed, runs_every_seed};
+use crate::protocol::simulation::machine::SimEngine;
+use crate::protocol::simulation::{for_each_seed, runs_every_seed};
 use crate::store::accounts::handle::AccountsHandle;
-use world::World;
+use random_actions::World;
 
 const SEEDS: u64 = 300;
 const STEPS: usize = 400;
@@ -42,19 +42,19 @@ const KINDS: &[&str] = &[
     "chat:timeline-updated",
 ];
 
-fn devices(cores: usize, limits: &Limits, seed: u64, accounts: &AccountsHandle) -> Machine<Devices> {
+fn simulated_relay(cores: usize, limits: &Limits, seed: u64, accounts: &AccountsHandle) -> SimEngine<Devices> {
     let secrets = Secrets::seeded(seed);
     let shared = Arc::new(DevicesShared::new(limits.devices.clone(), cores, Metrics::new(cores), None, secrets));
-    Machine::new(cores, limits, |_| {}, |core| Devices::new(core, Arc::clone(&shared), accounts.clone()))
+    SimEngine::new(cores, limits, |_| {}, |core| Devices::new(core, Arc::clone(&shared), accounts.clone()))
 }
 
 #[test]
 fn devices_receive_only_their_own_frames_and_no_state_leaks() {
     let frame_counts = RefCell::new(BTreeMap::<String, usize>::new());
-    each_seed(SEEDS, |seed| {
+    for_each_seed(SEEDS, |seed| {
         let mut world = World::new(seed);
         (0..STEPS).for_each(|_| world.step());
-        world.settle();
+        world.clear_faults_and_finish_work();
         world.check_presence();
         for (kind, times) in world.frame_counts() {
             *frame_counts.borrow_mut().entry(kind.clone()).or_default() += times;
@@ -70,7 +70,7 @@ fn devices_receive_only_their_own_frames_and_no_state_leaks() {
 
 #[test]
 fn a_drain_under_load_closes_all_connections() {
-    each_seed(SEEDS, |seed| {
+    for_each_seed(SEEDS, |seed| {
         let mut world = World::new(seed);
         (0..STEPS / 2).for_each(|_| world.step());
         world.drain();

@@ -15,7 +15,7 @@ pub(super) struct Peer {
     pub(super) account: usize,
     pub(super) kind: DeviceKind,
     /// Open connections, the newest last.
-    pub(super) links: Vec<Link>,
+    pub(super) links: Vec<PeerConnection>,
     pub(super) resume_token: Option<String>,
     /// Calls without a final reply.
     pub(super) calls: BTreeSet<String>,
@@ -26,7 +26,7 @@ pub(super) struct Peer {
 
 /// A peer's connection.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct PeerConnection {
     pub(super) at: SimConn,
     pub(super) token: CredentialId,
     /// An incomplete frame.
@@ -43,7 +43,7 @@ pub(super) struct Link {
     pub(super) open_calls: Vec<Value>,
 }
 
-impl Link {
+impl PeerConnection {
     pub(super) fn new(at: SimConn, token: CredentialId) -> Self {
         Self {
             at,
@@ -60,13 +60,13 @@ impl Link {
 }
 
 /// Finds the account number with which the simulation marks payloads.
-fn account_in(value: &Value) -> Option<u64> {
+fn find_account_number(value: &Value) -> Option<u64> {
     match value {
         Value::Object(members) => {
             let own = members.get("account").and_then(Value::as_u64);
-            own.or_else(|| members.values().find_map(account_in))
+            own.or_else(|| members.values().find_map(find_account_number))
         }
-        Value::Array(values) => values.iter().find_map(account_in),
+        Value::Array(values) => values.iter().find_map(find_account_number),
         _ => None,
     }
 }
@@ -92,7 +92,7 @@ impl Peer {
     }
 
     fn check_frame(&mut self, link: usize, frame: &Value) {
-        let own = account_in(frame).is_none_or(|account| account == self.account as u64);
+        let own = find_account_number(frame).is_none_or(|account| account == self.account as u64);
         assert!(own, "a frame reached another account: {frame}");
         let kind = frame.get("eventType").or(frame.get("code")).unwrap_or(&frame["type"]);
         *self.frame_counts.entry(kind.as_str().unwrap().to_owned()).or_default() += 1;

@@ -6,19 +6,19 @@ use super::timeouts::{DESKTOP, DeviceScenario, OBSERVER, PHONE};
 use crate::engine::service::CoreId;
 use crate::protocol::simulation::machine::SimConn;
 use crate::store::accounts::ids::{CredentialId, DeviceId};
-use crate::store::accounts::question::{AccountFault, AccountQuestion};
+use crate::store::accounts::query::{AccountQuery, AccountQueryError};
 use crate::store::accounts::secret::SecretHash;
 
-fn event(kind: &str, payload: Value) -> Value {
+fn event_frame(kind: &str, payload: Value) -> Value {
     json!({"type": "event", "eventType": kind, "payload": payload})
 }
 
-fn directory(name: &str) -> Value {
-    event("project-directory-updated", json!({"projectDirectory": name}))
+fn project_directory_event(name: &str) -> Value {
+    event_frame("project-directory-updated", json!({"projectDirectory": name}))
 }
 
 /// Returns the project directories that a device has received.
-fn directories(scenario: &mut DeviceScenario, at: SimConn) -> Vec<String> {
+fn received_directories(scenario: &mut DeviceScenario, at: SimConn) -> Vec<String> {
     let told = scenario
         .receive(at)
         .into_iter()
@@ -28,15 +28,15 @@ fn directories(scenario: &mut DeviceScenario, at: SimConn) -> Vec<String> {
 
 /// Sends a project directory while the database is stalled.
 fn send_while_database_stalls(scenario: &mut DeviceScenario, at: SimConn, name: &str) {
-    scenario.machine.socket(at).unwrap().inbox.push_back(directory(name).to_string().into_bytes());
-    (0..8).for_each(|_| scenario.turn());
+    scenario.machine.socket(at).unwrap().inbox.push_back(project_directory_event(name).to_string().into_bytes());
+    (0..8).for_each(|_| scenario.step_without_database());
 }
 
 #[test]
 fn an_oversized_state_change_is_rejected() {
     let mut scenario = DeviceScenario::new();
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
-    let mut frame = directory("/");
+    let mut frame = project_directory_event("/");
     frame["more"] = "x".repeat(64 << 10).into();
     scenario.send(phone, &frame);
     assert_eq!(scenario.receive(phone)[0]["code"], "invalidPayload");
@@ -46,32 +46,32 @@ fn an_oversized_state_change_is_rejected() {
 fn repeated_failed_saves_are_retried_once_a_second() {
     let mut scenario = DeviceScenario::new();
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
-    scenario.accounts.fail(Some(AccountFault::Query));
-    (0..20).for_each(|number| scenario.send(phone, &directory(&number.to_string())));
+    scenario.accounts.inject_fault(Some(AccountQueryError::Query));
+    (0..20).for_each(|number| scenario.send(phone, &project_directory_event(&number.to_string())));
     let (before, now) = (scenario.db_messages, scenario.now());
     while scenario.now() < now + 10_000 {
         scenario.step();
     }
     assert!((8..=11).contains(&(scenario.db_messages - before)), "{}", scenario.db_messages - before);
-    scenario.accounts.fail(None);
+    scenario.accounts.inject_fault(None);
     scenario.advance_to(now + 20_000);
     let saved = scenario.accounts.device(DeviceId(uuid::Uuid::from_u128(PHONE))).unwrap();
     assert_eq!(saved.project_directory.as_deref(), Some("19"));
 }
 
 #[test]
-fn a_value_that_could_not_be_saved_at_once_is_not_followed_by_an_older_one() {
+fn an_older_value_is_never_broadcast_after_a_newer_one_when_saves_fail() {
     let mut scenario = DeviceScenario::new();
     let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     send_while_database_stalls(&mut scenario, phone, "older");
     let handle = scenario.accounts.handle();
-    let anybody = || AccountQuestion::Bearer(SecretHash::of(uuid::Uuid::new_v4().as_bytes()));
-    while handle.ask(CoreId(0), 0, anybody()) {}
+    let anybody = || AccountQuery::Bearer(SecretHash::from_secret(uuid::Uuid::new_v4().as_bytes()));
+    while handle.submit_query(CoreId(0), 0, anybody()) {}
     send_while_database_stalls(&mut scenario, phone, "newer");
-    assert_eq!(directories(&mut scenario, observer), ["newer"]);
-    scenario.settle();
-    assert_eq!(directories(&mut scenario, observer), [""; 0]);
+    assert_eq!(received_directories(&mut scenario, observer), ["newer"]);
+    scenario.run_until_idle();
+    assert_eq!(received_directories(&mut scenario, observer), [""; 0]);
 }
 
 #[test]
@@ -80,25 +80,25 @@ fn changes_are_broadcast_at_once_after_a_database_timeout() {
     let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     send_while_database_stalls(&mut scenario, phone, "first");
-    assert_eq!(directories(&mut scenario, observer), [""; 0], "the change is not saved yet");
-    scenario.machine.cores[0].out.pass(5_000);
-    scenario.turn();
-    assert_eq!(directories(&mut scenario, observer), ["first"]);
+    assert_eq!(received_directories(&mut scenario, observer), [""; 0], "the change is not saved yet");
+    scenario.machine.cores[0].out.advance_time(5_000);
+    scenario.step_without_database();
+    assert_eq!(received_directories(&mut scenario, observer), ["first"]);
     send_while_database_stalls(&mut scenario, phone, "second");
-    assert_eq!(directories(&mut scenario, observer), ["second"]);
+    assert_eq!(received_directories(&mut scenario, observer), ["second"]);
     scenario.advance_to(scenario.now() + 2_000);
-    assert_eq!(directories(&mut scenario, observer), [""; 0]);
+    assert_eq!(received_directories(&mut scenario, observer), [""; 0]);
     let saved = scenario.accounts.device(DeviceId(uuid::Uuid::from_u128(PHONE))).unwrap();
     assert_eq!(saved.project_directory.as_deref(), Some("second"));
 }
 
 #[test]
-fn changes_cannot_take_the_slots_for_logins() {
+fn state_changes_cannot_use_the_query_slots_reserved_for_logins() {
     let scenario = DeviceScenario::new();
     let handle = scenario.accounts.handle();
-    let change = || AccountQuestion::Revoke(CredentialId(uuid::Uuid::new_v4()));
-    while handle.ask(CoreId(0), 0, change()) {}
-    assert!(handle.ask(CoreId(0), 0, AccountQuestion::Bearer(SecretHash::of(b"anybody"))));
+    let change = || AccountQuery::Revoke(CredentialId(uuid::Uuid::new_v4()));
+    while handle.submit_query(CoreId(0), 0, change()) {}
+    assert!(handle.submit_query(CoreId(0), 0, AccountQuery::Bearer(SecretHash::from_secret(b"anybody"))));
 }
 
 #[test]
@@ -120,12 +120,12 @@ fn a_large_frame_does_not_wait_for_a_larger_one() {
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     scenario.receive(observer);
     for (from, bytes) in [(desktop, 24 << 20), (phone, 300 << 10)] {
-        let text = event("any", json!("x".repeat(bytes))).to_string();
+        let text = event_frame("any", json!("x".repeat(bytes))).to_string();
         scenario.machine.socket(from).unwrap().inbox.push_back(text.into_bytes());
     }
     let mut first = Vec::new();
     while first.is_empty() {
-        scenario.turn();
+        scenario.step_without_database();
         first = std::mem::take(&mut scenario.machine.socket(observer).unwrap().received);
     }
     assert!(first.len() < 1 << 20, "{}", first.len());
@@ -134,7 +134,7 @@ fn a_large_frame_does_not_wait_for_a_larger_one() {
 #[test]
 fn an_update_waits_if_its_header_would_overflow_the_queue() {
     const FRAME: usize = 100_000;
-    let mut scenario = DeviceScenario::with(|limits| limits.frame_bytes_max = FRAME);
+    let mut scenario = DeviceScenario::with_limits(|limits| limits.frame_bytes_max = FRAME);
     let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     scenario.take_lease(phone);
@@ -143,11 +143,13 @@ fn an_update_waits_if_its_header_would_overflow_the_queue() {
     scenario.machine.socket(phone).unwrap().window = 0;
     let payload = json!({"appSessionId": "s", "threadId": null, "authorizationGeneration": authorization,
                          "settlementEpoch": 0, "revision": 1, "snapshot": "x".repeat(90_000)});
-    let update = event("chat:timeline-updated", payload);
+    let update = event_frame("chat:timeline-updated", payload);
     let left = update.to_string().len() - authorization.to_string().len() - r#""authorizationGeneration":,"#.len();
     // Leave space for the update's text, but not for its WebSocket header.
     let room = FRAME + (64 << 10) - left;
-    let filler = |bytes: usize| event("any", json!("x".repeat(bytes - event("any", json!("")).to_string().len() - 10)));
+    let filler = |bytes: usize| {
+        event_frame("any", json!("x".repeat(bytes - event_frame("any", json!("")).to_string().len() - 10)))
+    };
     scenario.send(desktop, &filler(room));
     assert_eq!(scenario.machine.socket(phone).unwrap().queued, room);
     scenario.send(desktop, &update);
@@ -166,13 +168,14 @@ fn a_deleted_device_is_removed_from_memory() {
     scenario.delete_device(PHONE);
     assert!(scenario.machine.socket(phone).unwrap().is_closing());
     let _unseen = scenario.machine.disconnect(phone);
-    scenario.settle();
+    scenario.run_until_idle();
     assert_eq!(scenario.machine.cores[0].protocol.owner.device_count(), 0);
 }
 
 #[test]
 fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
-    let mut scenario = DeviceScenario::with(|limits| (limits.event_bytes, limits.waiting_bytes_max) = (100, 1_000));
+    let mut scenario =
+        DeviceScenario::with_limits(|limits| (limits.event_bytes, limits.waiting_bytes_max) = (100, 1_000));
     let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
     let phones = [PHONE, OBSERVER].map(|phone| scenario.connect_to(DESKTOP, phone, None).0);
     phones.iter().for_each(|phone| scenario.take_lease(*phone));
@@ -187,9 +190,9 @@ fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
             .socket(desktop)
             .unwrap()
             .inbox
-            .push_back(event("chat:timeline-updated", payload).to_string().into());
+            .push_back(event_frame("chat:timeline-updated", payload).to_string().into());
     }
-    scenario.settle();
+    scenario.run_until_idle();
     scenario.advance_to(scenario.now() + 1_000);
     for phone in phones {
         assert_eq!(scenario.receive(phone).pop().unwrap()["payload"]["revision"], 3);
@@ -207,14 +210,14 @@ fn flood_stalled_phone(scenario: &mut DeviceScenario) -> SimConn {
     for thread in 0..16 {
         let payload = json!({"appSessionId": "s", "threadId": thread.to_string(), "settlementEpoch": 0, "revision": 1,
                              "authorizationGeneration": told["payload"]["authorizationGeneration"], "snapshot": "x".repeat(850)});
-        scenario.send(desktop, &event("chat:timeline-updated", payload));
+        scenario.send(desktop, &event_frame("chat:timeline-updated", payload));
     }
     phone
 }
 
 #[test]
 fn one_account_cannot_fill_the_memory_for_queued_updates() {
-    let mut scenario = DeviceScenario::with(|limits| limits.waiting_bytes_max = 10_000);
+    let mut scenario = DeviceScenario::with_limits(|limits| limits.waiting_bytes_max = 10_000);
     flood_stalled_phone(&mut scenario);
     let queued = scenario.machine.cores[0].protocol.shared.waiting_bytes.get();
     assert!((7_000..=8_500).contains(&queued), "{queued}");
@@ -224,8 +227,9 @@ fn one_account_cannot_fill_the_memory_for_queued_updates() {
 fn updates_that_do_not_fit_in_memory_are_counted_as_dropped() {
     // The first size reaches the account's share of the memory, and the second reaches the phone's share.
     for event_bytes in [100_000, 2_000] {
-        let mut scenario =
-            DeviceScenario::with(|limits| (limits.event_bytes, limits.waiting_bytes_max) = (event_bytes, 10_000));
+        let mut scenario = DeviceScenario::with_limits(|limits| {
+            (limits.event_bytes, limits.waiting_bytes_max) = (event_bytes, 10_000)
+        });
         let phone = flood_stalled_phone(&mut scenario);
         scenario.machine.socket(phone).unwrap().window = usize::MAX;
         (0..40).for_each(|_| scenario.advance_to(scenario.now() + 250));
@@ -239,7 +243,7 @@ fn updates_that_do_not_fit_in_memory_are_counted_as_dropped() {
 
 #[test]
 fn a_reply_after_the_call_timeout_is_ignored_before_the_next_sweep() {
-    let mut scenario = DeviceScenario::with(|limits| limits.call_time = std::time::Duration::from_secs(10));
+    let mut scenario = DeviceScenario::with_limits(|limits| limits.call_time = std::time::Duration::from_secs(10));
     let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     scenario.send(phone, &json!({"type": "rpc.request", "id": 1, "method": "m"}));
@@ -253,7 +257,7 @@ fn a_reply_after_the_call_timeout_is_ignored_before_the_next_sweep() {
 
 #[test]
 fn a_desktop_disconnect_fails_only_calls_that_have_not_timed_out() {
-    let mut scenario = DeviceScenario::with(|limits| limits.call_time = std::time::Duration::from_secs(10));
+    let mut scenario = DeviceScenario::with_limits(|limits| limits.call_time = std::time::Duration::from_secs(10));
     let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     for id in [1, 2] {
@@ -261,7 +265,7 @@ fn a_desktop_disconnect_fails_only_calls_that_have_not_timed_out() {
         scenario.advance_to(scenario.now() + 6_000);
     }
     let _unseen = scenario.machine.disconnect(desktop);
-    scenario.settle();
+    scenario.run_until_idle();
     let frames = scenario.receive(phone);
     let failed: Vec<_> =
         frames.iter().filter(|frame| frame["type"] == "rpc.response").map(|frame| &frame["id"]).collect();

@@ -5,14 +5,14 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{Devices, devices};
+use super::{Devices, simulated_relay};
 use crate::devices::api;
 use crate::limits::{DeviceLimits, Limits};
-use crate::protocol::simulation::machine::{Machine, SimConn};
+use crate::protocol::simulation::machine::{SimConn, SimEngine};
 use crate::protocol::simulation::outbox::FANOUT;
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
-use crate::store::accounts::SteppedAccounts;
+use crate::store::accounts::SimulatedAccounts;
 use crate::store::accounts::ids::DeviceId;
 use crate::store::accounts::rows::DeviceKind;
 use crate::wire::websocket::frame::frame_len;
@@ -23,8 +23,8 @@ pub(super) const PHONE: u128 = 2;
 pub(super) const OBSERVER: u128 = 3;
 
 pub(super) struct DeviceScenario {
-    pub(super) machine: Machine<Devices>,
-    pub(super) accounts: SteppedAccounts,
+    pub(super) machine: SimEngine<Devices>,
+    pub(super) accounts: SimulatedAccounts,
     /// The number of messages from the accounts thread.
     pub(super) db_messages: usize,
     secret: String,
@@ -33,13 +33,13 @@ pub(super) struct DeviceScenario {
 
 impl DeviceScenario {
     pub(super) fn new() -> Self {
-        Self::with(|_| {})
+        Self::with_limits(|_| {})
     }
 
-    pub(super) fn with(change: impl FnOnce(&mut DeviceLimits)) -> Self {
-        let mut accounts = SteppedAccounts::new();
+    pub(super) fn with_limits(change: impl FnOnce(&mut DeviceLimits)) -> Self {
+        let mut accounts = SimulatedAccounts::new();
         let user = accounts.add_user("ada");
-        let secret = accounts.issue(user, None).1;
+        let secret = accounts.issue_credential(user, None).1;
         for (number, kind) in
             [(DESKTOP, DeviceKind::Desktop), (PHONE, DeviceKind::Phone), (OBSERVER, DeviceKind::Phone)]
         {
@@ -47,12 +47,12 @@ impl DeviceScenario {
         }
         let mut limits = Limits { devices: DeviceLimits { on: true, ..DeviceLimits::default() }, ..Limits::default() };
         change(&mut limits.devices);
-        let machine = devices(1, &limits, 7, &accounts.handle());
+        let machine = simulated_relay(1, &limits, 7, &accounts.handle());
         Self { machine, accounts, db_messages: 0, secret, random: Random(7) }
     }
 
     /// Runs enough iterations to finish all due work. This advances the clock.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn run_until_idle(&mut self) {
         (0..24).for_each(|_| self.step());
     }
 
@@ -60,22 +60,22 @@ impl DeviceScenario {
     pub(super) fn step(&mut self) {
         for message in self.accounts.step(usize::MAX) {
             self.db_messages += 1;
-            self.machine.post(0, FANOUT, api::mail_of(message));
+            self.machine.post_from_background(0, FANOUT, api::to_device_mail(message));
         }
-        self.turn();
+        self.step_without_database();
     }
 
     /// Runs one iteration without answering database queries.
-    pub(super) fn turn(&mut self) {
-        self.machine.turn(0, &mut self.random);
+    pub(super) fn step_without_database(&mut self) {
+        self.machine.run_iteration(0, &mut self.random);
     }
 
     /// Advances the clock to `milliseconds` after the start.
     pub(super) fn advance_to(&mut self, milliseconds: u64) {
         let out = &mut self.machine.cores[0].out;
         let left = milliseconds.checked_sub(out.now.0).expect("the clock is already past that time");
-        out.pass(left);
-        self.settle();
+        out.advance_time(left);
+        self.run_until_idle();
     }
 
     pub(super) fn now(&self) -> u64 {
@@ -94,8 +94,8 @@ impl DeviceScenario {
             "Authorization: Bearer {}\r\nX-Client-Type: {kind}\r\nX-Target-Desktop-Device-ID: {target}\r\n",
             self.secret
         );
-        let at = self.machine.connect(0, SimRequest::upgrade("/devices/socket").with_fields(&fields));
-        let mut register = register(device);
+        let at = self.machine.connect(0, SimRequest::upgrade("/devices/socket").with_headers(&fields));
+        let mut register = register_frame(device);
         if let Some(token) = resume_token {
             register["resumeToken"] = json!(token);
         }
@@ -107,8 +107,8 @@ impl DeviceScenario {
     /// Opens a phone's WebSocket without registering.
     fn open_phone(&mut self) -> SimConn {
         let fields = format!("Authorization: Bearer {}\r\nX-Client-Type: mobile\r\n", self.secret);
-        let at = self.machine.connect(0, SimRequest::upgrade("/devices/socket").with_fields(&fields));
-        self.settle();
+        let at = self.machine.connect(0, SimRequest::upgrade("/devices/socket").with_headers(&fields));
+        self.run_until_idle();
         at
     }
 
@@ -116,7 +116,7 @@ impl DeviceScenario {
     pub(super) fn delete_device(&mut self, device: u128) {
         let line = format!("DELETE /api/devices/{}", Uuid::from_u128(device));
         let at = self.machine.connect(0, SimRequest::new(&line, &format!("Authorization: Bearer {}\r\n", self.secret)));
-        self.settle();
+        self.run_until_idle();
         assert_eq!(self.machine.socket(at).unwrap().answers[0].status, 204);
     }
 
@@ -126,7 +126,7 @@ impl DeviceScenario {
 
     pub(super) fn send(&mut self, at: SimConn, frame: &Value) {
         self.machine.socket(at).unwrap().inbox.push_back(frame.to_string().into_bytes());
-        self.settle();
+        self.run_until_idle();
     }
 
     pub(super) fn receive(&mut self, at: SimConn) -> Vec<Value> {
@@ -150,7 +150,7 @@ impl DeviceScenario {
     }
 
     /// Returns the desktop statuses received.
-    fn statuses(&mut self, at: SimConn) -> Vec<String> {
+    fn received_statuses(&mut self, at: SimConn) -> Vec<String> {
         let frames = self.receive(at).into_iter().filter(|frame| frame["eventType"] == "device-status");
         frames.map(|frame| frame["payload"]["status"].as_str().unwrap().to_owned()).collect()
     }
@@ -160,14 +160,14 @@ impl DeviceScenario {
         self.send(phone, &json!({"type": "event", "eventType": "chat:timeline-interest", "payload": payload}));
     }
 
-    pub(super) fn update(&mut self, desktop: SimConn, authorization: &Value, revision: u64) {
+    pub(super) fn send_update(&mut self, desktop: SimConn, authorization: &Value, revision: u64) {
         let payload = json!({"appSessionId": "s", "threadId": null, "authorizationGeneration": authorization,
                              "settlementEpoch": 0, "revision": revision, "snapshot": revision});
         self.send(desktop, &json!({"type": "event", "eventType": "chat:timeline-updated", "payload": payload}));
     }
 }
 
-fn register(device: u128) -> Value {
+fn register_frame(device: u128) -> Value {
     json!({"type": "register", "deviceId": Uuid::from_u128(device).to_string(), "relayProtocolVersion": "1.0"})
 }
 
@@ -177,14 +177,14 @@ fn a_desktop_whose_socket_has_closed_is_reconnecting_for_90_seconds_and_then_off
     let (observer, _) = scenario.connect(OBSERVER, None);
     let (desktop, _) = scenario.connect(DESKTOP, None);
     scenario.advance_to(200_000);
-    assert_eq!(scenario.statuses(observer), ["connected"]);
+    assert_eq!(scenario.received_statuses(observer), ["connected"]);
     let _unseen = scenario.machine.disconnect(desktop);
-    scenario.settle();
-    assert_eq!(scenario.statuses(observer), ["reconnecting"]);
+    scenario.run_until_idle();
+    assert_eq!(scenario.received_statuses(observer), ["reconnecting"]);
     scenario.advance_to(289_000);
-    assert_eq!(scenario.statuses(observer), [""; 0]);
+    assert_eq!(scenario.received_statuses(observer), [""; 0]);
     scenario.advance_to(291_000);
-    assert_eq!(scenario.statuses(observer), ["disconnected"]);
+    assert_eq!(scenario.received_statuses(observer), ["disconnected"]);
 }
 
 #[test]
@@ -200,12 +200,12 @@ fn reconnecting_resets_the_grace_period() {
     let _unseen = scenario.machine.disconnect(desktop);
     scenario.advance_to(149_000);
     assert_eq!(
-        scenario.statuses(observer),
+        scenario.received_statuses(observer),
         ["connected", "reconnecting", "connected", "reconnecting"],
         "the second disconnect should start a new timeout"
     );
     scenario.advance_to(151_000);
-    assert_eq!(scenario.statuses(observer), ["disconnected"]);
+    assert_eq!(scenario.received_statuses(observer), ["disconnected"]);
 }
 
 #[test]
@@ -222,13 +222,13 @@ fn a_lease_expires_silently_60_seconds_after_its_last_renewal() {
     let expires_at = frame["payload"]["expiresAt"].as_u64().unwrap();
     assert!((79_000..=81_000).contains(&expires_at), "{expires_at}");
     scenario.advance_to(expires_at - 1_000);
-    scenario.update(desktop, &authorization, 1);
+    scenario.send_update(desktop, &authorization, 1);
     scenario.advance_to(expires_at - 500);
     assert_eq!(scenario.receive(phone).pop().unwrap()["payload"]["revision"], 1);
     // Revision 3 arrives after the lease has expired, so it must not be sent.
-    scenario.update(desktop, &authorization, 2);
+    scenario.send_update(desktop, &authorization, 2);
     scenario.advance_to(expires_at + 1_000);
-    scenario.update(desktop, &authorization, 3);
+    scenario.send_update(desktop, &authorization, 3);
     scenario.advance_to(expires_at + 2_000);
     let late = scenario.receive(phone);
     assert!(late.iter().all(|frame| frame["payload"]["revision"] != 3), "{late:?}");
@@ -239,20 +239,20 @@ fn a_lease_expires_silently_60_seconds_after_its_last_renewal() {
 
 #[test]
 fn updates_of_an_expired_lease_are_not_sent_under_the_next() {
-    let mut scenario = DeviceScenario::with(|limits| limits.flush_interval = Duration::from_secs(5));
+    let mut scenario = DeviceScenario::with_limits(|limits| limits.flush_interval = Duration::from_secs(5));
     let (desktop, _) = scenario.connect(DESKTOP, None);
     let (phone, _) = scenario.connect(PHONE, None);
     scenario.take_lease(phone);
     let frame = scenario.receive(desktop).pop().unwrap();
     let expires_at = frame["payload"]["expiresAt"].as_u64().unwrap();
     scenario.advance_to(expires_at - 3_000);
-    scenario.update(desktop, &frame["payload"]["authorizationGeneration"], 1);
+    scenario.send_update(desktop, &frame["payload"]["authorizationGeneration"], 1);
     scenario.advance_to(expires_at);
     scenario.take_lease(phone);
     let frame = scenario.receive(desktop).pop().unwrap();
     scenario.advance_to(expires_at + 10_000);
     assert_eq!(scenario.receive(phone), Vec::<Value>::new());
-    scenario.update(desktop, &frame["payload"]["authorizationGeneration"], 2);
+    scenario.send_update(desktop, &frame["payload"]["authorizationGeneration"], 2);
     scenario.advance_to(expires_at + 20_000);
     assert_eq!(scenario.receive(phone)[0]["payload"]["revision"], 2);
 }
@@ -271,7 +271,7 @@ fn wall_clock_changes_do_not_affect_leases() {
         *clock = if day < 0 { SystemTime::UNIX_EPOCH } else { *clock + set };
         for (revision, seconds) in [(1, 50), (2, 62)] {
             scenario.advance_to(shown_at + seconds * 1000);
-            scenario.update(desktop, &authorization, revision);
+            scenario.send_update(desktop, &authorization, revision);
             scenario.advance_to(shown_at + (seconds + 1) * 1000);
         }
         let revisions: Vec<_> =
@@ -298,12 +298,12 @@ fn a_resume_session_lives_for_24_hours_from_its_last_use() {
 
 #[test]
 fn only_the_newest_throttled_registration_is_admitted() {
-    let mut scenario = DeviceScenario::with(|limits| limits.register_interval = Duration::from_secs(10));
+    let mut scenario = DeviceScenario::with_limits(|limits| limits.register_interval = Duration::from_secs(10));
     scenario.advance_to(10_000);
     let (first, _) = scenario.connect(PHONE, None);
     let (second, third) = (scenario.open_phone(), scenario.open_phone());
-    scenario.send(second, &register(PHONE));
-    scenario.send(third, &register(PHONE));
+    scenario.send(second, &register_frame(PHONE));
+    scenario.send(third, &register_frame(PHONE));
     assert_eq!([first, second, third].map(|at| scenario.is_closing(at)), [false, true, false]);
     assert_eq!(scenario.receive(third), Vec::<Value>::new());
     scenario.advance_to(21_000);
@@ -312,17 +312,17 @@ fn only_the_newest_throttled_registration_is_admitted() {
 }
 
 #[test]
-fn a_registration_that_waited_does_not_replace_one_that_came_later() {
-    let mut scenario = DeviceScenario::with(|limits| limits.register_interval = Duration::from_secs(10));
+fn a_throttled_registration_does_not_replace_a_later_one() {
+    let mut scenario = DeviceScenario::with_limits(|limits| limits.register_interval = Duration::from_secs(10));
     scenario.advance_to(10_000);
     scenario.connect(PHONE, None);
     let (second, third) = (scenario.open_phone(), scenario.open_phone());
-    scenario.send(second, &register(PHONE));
+    scenario.send(second, &register_frame(PHONE));
     // The third registration's lookup finishes just as the second's timer is due, and is handled first.
-    scenario.machine.socket(third).unwrap().inbox.push_back(register(PHONE).to_string().into_bytes());
-    (0..8).for_each(|_| scenario.turn());
-    scenario.machine.cores[0].out.pass(10_000);
-    scenario.settle();
+    scenario.machine.socket(third).unwrap().inbox.push_back(register_frame(PHONE).to_string().into_bytes());
+    (0..8).for_each(|_| scenario.step_without_database());
+    scenario.machine.cores[0].out.advance_time(10_000);
+    scenario.run_until_idle();
     assert!(scenario.is_closing(second) && !scenario.is_closing(third));
     assert_eq!(scenario.receive(third)[0]["generation"], 2);
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use flate2::Compress;
 
 use crate::base::footprint;
-use crate::wire::deflate::{Coding, PieceEncoder, PieceInput, PieceSummary, compressor, deflate};
+use crate::wire::deflate::{Coding, PieceEncoder, PieceInput, PieceSummary, deflate, new_compressor};
 
 /// The cache's memory limit. The cache is emptied when a new piece would exceed it.
 const CACHE_BYTES_MAX: usize = 1 << 20;
@@ -32,7 +32,7 @@ struct CachedPiece {
 
 impl StandalonePieces {
     /// Appends the cached piece for `input` to `out`, if there is one.
-    pub(super) fn copy(&self, input: PieceInput<'_>, out: &mut Vec<u8>) -> Option<PieceSummary> {
+    pub(super) fn append_cached(&self, input: PieceInput<'_>, out: &mut Vec<u8>) -> Option<PieceSummary> {
         let piece = self.cache.get(&crc32fast::hash(input.bytes)).filter(|piece| {
             piece.coding == input.coding && piece.message_left == input.message_left && *piece.input == *input.bytes
         })?;
@@ -42,7 +42,7 @@ impl StandalonePieces {
 
     /// Returns `content` as deflate blocks that end with a sync flush. The result is not cached.
     pub(super) fn deflate(&mut self, content: &[u8]) -> &[u8] {
-        let compressor = self.compressor.get_or_insert_with(compressor);
+        let compressor = self.compressor.get_or_insert_with(new_compressor);
         compressor.reset();
         deflate(Some(compressor), content, &mut self.deflated);
         &self.deflated
@@ -55,14 +55,14 @@ impl StandalonePieces {
         input: PieceInput<'_>,
         out: &mut Vec<u8>,
     ) -> PieceSummary {
-        let (compressor, start) = (self.compressor.get_or_insert_with(compressor), out.len());
+        let (compressor, start) = (self.compressor.get_or_insert_with(new_compressor), out.len());
         compressor.reset();
         let summary = encoder.encode(input, Some(compressor), 0, out);
         let PieceInput { coding, bytes, message_left } = input;
         let encoded: Box<[u8]> = out[start..].into();
-        let weight = footprint::table_entry::<(u32, CachedPiece)>()
-            + footprint::allocation(bytes.len())
-            + footprint::allocation(encoded.len());
+        let weight = footprint::table_entry_bytes::<(u32, CachedPiece)>()
+            + footprint::allocation_bytes(bytes.len())
+            + footprint::allocation_bytes(encoded.len());
         if self.cache_bytes + weight > CACHE_BYTES_MAX {
             self.cache.clear();
             self.cache_bytes = 0;

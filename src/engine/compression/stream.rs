@@ -2,7 +2,7 @@
 //! the core's limited number of compressors.
 //!
 //! An *offset* counts the uncompressed bytes that a protocol has pushed to a group of consumers. The marks of those
-//! pushes are offsets (`protocol/run_group.rs`).
+//! pushes are offsets (`protocol/broadcast_group.rs`).
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use crate::base::footprint;
 use crate::base::slab::Slab;
 use crate::base::time::Now;
 use crate::engine::write_queue::FrontOrigin;
-use crate::wire::deflate::{PieceEncoder, PieceInput, PieceSummary, compressor};
+use crate::wire::deflate::{PieceEncoder, PieceInput, PieceSummary, new_compressor};
 
 /// The memory limit of one log. A consumer that needs an evicted piece gets pieces without history until it catches up.
 const LOG_BYTES_MAX: usize = 256 << 10;
@@ -55,12 +55,12 @@ impl LoggedPiece {
     }
 
     /// Returns whether the piece was made from the first of the `len` queued bytes at `origin`.
-    pub(super) fn replaces(&self, origin: FrontOrigin, len: usize) -> bool {
+    pub(super) fn matches_queue_front(&self, origin: FrontOrigin, len: usize) -> bool {
         !self.is_heartbeat() && self.place == (origin.block_age, origin.start) && self.input_bytes() <= len
     }
 
     /// Returns whether a consumer whose window ends with the piece `last` can decode this piece, number `serial`.
-    pub(super) const fn follows(&self, serial: u64, last: u64) -> bool {
+    pub(super) const fn can_follow(&self, serial: u64, last: u64) -> bool {
         self.is_reset || (last != 0 && last + 1 == serial)
     }
 
@@ -76,7 +76,7 @@ impl LoggedPiece {
 
     /// Counts the entry twice, because the log's capacity may be twice its length.
     const fn footprint(&self) -> usize {
-        2 * size_of::<Self>() + footprint::allocation(self.encoded.len())
+        2 * size_of::<Self>() + footprint::allocation_bytes(self.encoded.len())
     }
 }
 
@@ -127,29 +127,29 @@ impl SharedStream {
     }
 
     /// Returns the piece after piece number `last`, and its number.
-    pub(super) fn after(&self, last: u64) -> Option<(u64, &LoggedPiece)> {
+    pub(super) fn piece_after(&self, last: u64) -> Option<(u64, &LoggedPiece)> {
         let pieces = &self.log.as_ref().filter(|_| last != 0)?.pieces;
         let index = pieces.len().checked_sub(usize::try_from(self.last_serial - last).ok()?)?;
         Some((last + 1, pieces.get(index)?))
     }
 
     /// Returns the first piece that ends after `offset`, and its number.
-    pub(super) fn at(&self, offset: u64) -> Option<(u64, &LoggedPiece)> {
+    pub(super) fn piece_at_offset(&self, offset: u64) -> Option<(u64, &LoggedPiece)> {
         let pieces = &self.log.as_ref()?.pieces;
         let index = pieces.partition_point(|piece| piece.end() <= offset);
         pieces.get(index).map(|piece| (self.last_serial - (pieces.len() - 1 - index) as u64, piece))
     }
 
     /// Counts input bytes that a member was sent.
-    pub(super) fn count_use(&mut self, bytes: usize, now: Now) {
-        self.usage = self.usage(now) + bytes as u64;
+    pub(super) fn record_usage(&mut self, bytes: usize, now: Now) {
+        self.usage = self.recent_usage(now) + bytes as u64;
         self.usage_period = now.0 / USAGE_HALF_LIFE_MS;
     }
 
     /// Counts input bytes at `offset` that a member was sent without history. They lead to a reset, unless the member
     /// has a reset ahead of it already or is too far behind to reach one.
-    pub(super) fn count_waiting(&mut self, offset: u64, bytes: usize, now: Now) {
-        self.count_use(bytes, now);
+    pub(super) fn record_standalone_bytes(&mut self, offset: u64, bytes: usize, now: Now) {
+        self.record_usage(bytes, now);
         if let Some(log) = &mut self.log
             && offset >= log.reset_at
             && log.pieces.front().is_some_and(|oldest| offset >= oldest.start)
@@ -161,18 +161,18 @@ impl SharedStream {
     /// Adds a heartbeat to the log if `last`, the last piece of the member that needs it, is the newest piece.
     pub(super) fn add_heartbeat(&mut self, encoder: &mut PieceEncoder, input: PieceInput<'_>, last: u64) {
         if let Some(log) = self.log.as_mut().filter(|_| last == self.last_serial) {
-            log.add(encoder, input, (log.head, 0), (0, 0), false);
+            log.compress_and_append(encoder, input, (log.head, 0), (0, 0), false);
             self.last_serial += 1;
         }
     }
 
-    fn usage(&self, now: Now) -> u64 {
+    fn recent_usage(&self, now: Now) -> u64 {
         self.usage >> (now.0 / USAGE_HALF_LIFE_MS).saturating_sub(self.usage_period).min(63)
     }
 }
 
 impl DeflateLog {
-    fn add(
+    fn compress_and_append(
         &mut self,
         encoder: &mut PieceEncoder,
         input: PieceInput<'_>,
@@ -215,7 +215,7 @@ impl SharedStreams {
         Self { holders_max, ..Self::default() }
     }
 
-    pub(super) const fn compressors(&self) -> usize {
+    pub(super) const fn compressor_count(&self) -> usize {
         self.holders.len()
     }
 
@@ -247,7 +247,7 @@ impl SharedStreams {
 
     /// Compresses `input`, which starts at or after the end of the log, for a member whose last piece is `last`.
     /// Returns false if the stream has no compressor, or if `input` would leave a gap and no reset is due.
-    pub(super) fn extend(
+    pub(super) fn compress_next_piece(
         &mut self,
         key: StreamKey,
         encoder: &mut PieceEncoder,
@@ -257,7 +257,8 @@ impl SharedStreams {
         now: Now,
     ) -> bool {
         let len = input.bytes.len();
-        let is_new = self.all.get(key).is_some_and(|stream| stream.log.is_none()) && self.compete(key, len, now);
+        let is_new =
+            self.all.get(key).is_some_and(|stream| stream.log.is_none()) && self.try_acquire_compressor(key, len, now);
         let Some(stream) = self.all.get_mut(key) else { return false };
         let Some(log) = &mut stream.log else { return false };
         let is_next = offset == log.head;
@@ -270,31 +271,32 @@ impl SharedStreams {
             log.waiting_bytes = waiting_bytes;
             return false;
         }
-        log.add(encoder, input, (offset, len as u32), (origin.block_age, origin.start), is_reset);
+        log.compress_and_append(encoder, input, (offset, len as u32), (origin.block_age, origin.start), is_reset);
         stream.last_serial += 1;
         true
     }
 
     /// Counts `len` bytes for a stream without a compressor. Gives the stream one if one is free, or if another stream
     /// uses its compressor less than half as much. Returns whether the stream has a compressor now.
-    fn compete(&mut self, key: StreamKey, len: usize, now: Now) -> bool {
+    fn try_acquire_compressor(&mut self, key: StreamKey, len: usize, now: Now) -> bool {
         let Some(stream) = self.all.get_mut(key) else { return false };
-        let before = stream.usage(now);
-        stream.count_use(len, now);
+        let before = stream.recent_usage(now);
+        stream.record_usage(len, now);
         let usage = stream.usage;
         let compressor = if self.holders.len() < self.holders_max {
-            self.spare.pop().unwrap_or_else(compressor)
+            self.spare.pop().unwrap_or_else(new_compressor)
         } else {
             if usage / COMPETE_BYTES == before / COMPETE_BYTES {
                 return false;
             }
-            let usages = self.holders.iter().map(|holder| self.all.get(*holder).map_or(0, |stream| stream.usage(now)));
+            let usages =
+                self.holders.iter().map(|holder| self.all.get(*holder).map_or(0, |stream| stream.recent_usage(now)));
             let Some((least, index)) = usages.zip(0..).min() else { return false };
             if least >= usage / 2 {
                 return false;
             }
             let loser = self.holders.swap_remove(index);
-            self.all.get_mut(loser).and_then(|loser| loser.log.take()).map_or_else(compressor, |log| log.compressor)
+            self.all.get_mut(loser).and_then(|loser| loser.log.take()).map_or_else(new_compressor, |log| log.compressor)
         };
         let pieces = VecDeque::new();
         let log = DeflateLog { compressor, pieces, bytes: 0, head: 0, reset_at: 0, waiting_bytes: 0, crc: 0 };

@@ -51,7 +51,7 @@ impl TestCore {
         Self { coding, compressors, blocks, groups: Default::default(), consumers: Vec::new(), events: 0 }
     }
 
-    fn framed(&self, text: &str) -> Vec<u8> {
+    fn frame_text(&self, text: &str) -> Vec<u8> {
         let mut out = Vec::new();
         match self.coding {
             Coding::Gzip { input, .. } => input.encode(&mut out, text.as_bytes()),
@@ -62,35 +62,35 @@ impl TestCore {
     }
 
     /// Returns a framed event of `len` bytes that resembles earlier events, but differs from each.
-    fn event(&mut self, len: usize) -> Vec<u8> {
+    fn next_event(&mut self, len: usize) -> Vec<u8> {
         self.events += 1;
         let mut text = format!("data: {} ", self.events);
         for word in 0..len as u64 / 8 {
             let salt = if word % 16 == 0 { self.events } else { 0 };
             text += &format!("{:08x}", (word + (salt << 20)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32);
         }
-        self.framed(&(text + "\n\n"))
+        self.frame_text(&(text + "\n\n"))
     }
 
-    fn join(&mut self, group: usize) {
+    fn add_consumer(&mut self, group: usize) {
         let (mut wire, mut checksum) = (Vec::new(), GzipChecksum::default());
         if let Coding::Gzip { output, .. } = self.coding {
             checksum = GzipChecksum::begin(output, b": open\n\n", &mut wire);
-            assert!(is_flushed(self.coding, &wire), "an inflater may hold back the first message");
+            assert!(ends_with_sync_flush(self.coding, &wire), "an inflater may hold back the first message");
         }
-        let plain = if wire.is_empty() { Vec::new() } else { self.framed(": open\n\n") };
+        let plain = if wire.is_empty() { Vec::new() } else { self.frame_text(": open\n\n") };
         let mut state = CompressionState::new(self.coding, checksum);
-        self.compressors.join(&mut self.groups[group].0, &mut state);
+        self.compressors.join_stream(&mut self.groups[group].0, &mut state);
         self.consumers.push(TestConsumer { group, state, queue: WriteQueue::default(), plain, wire, is_open: true });
     }
 
     /// Sends an event to the groups in the bit set `groups`, except to the consumer `dropped`.
     fn publish(&mut self, len: usize, groups: u8, dropped: Option<usize>) {
-        let event = self.event(len);
+        let event = self.next_event(len);
         let run = self.blocks.write(Lane(0), &event);
         for (group, (key, end)) in self.groups.iter_mut().enumerate().filter(|(group, _)| groups >> group & 1 == 1) {
             *end += event.len() as u64;
-            key.iter().for_each(|key| self.compressors.set_end(*key, *end));
+            key.iter().for_each(|key| self.compressors.set_stream_end(*key, *end));
             for (index, consumer) in self.consumers.iter_mut().enumerate() {
                 if consumer.group == group && consumer.is_open && Some(index) != dropped {
                     assert!(consumer.queue.push(&mut self.blocks, run, *end));
@@ -106,9 +106,9 @@ impl TestCore {
         self.consumers[index].plain.extend(bytes);
     }
 
-    fn heartbeat(&mut self, index: usize) {
+    fn send_heartbeat(&mut self, index: usize) {
         if self.consumers[index].queue.is_empty() {
-            self.push_private(index, &self.framed(HEARTBEAT), 0);
+            self.push_private(index, &self.frame_text(HEARTBEAT), 0);
         }
     }
 
@@ -120,7 +120,7 @@ impl TestCore {
         assert!(out.len() <= crate::engine::socket::tls::PLAINTEXT_BYTES_MAX);
         assert!(work <= WRITE_WORK_BYTES + PIECE_BYTES_MAX + 2 * PIECE_WORK_BYTES, "one write stalls the core");
         assert!(self.compressors.long_frames.bytes() <= LONG_FRAMES_BYTES_MAX);
-        assert!(state.is_finished() || is_flushed(self.coding, &out), "an inflater may hold back this write");
+        assert!(state.is_finished() || ends_with_sync_flush(self.coding, &out), "an inflater may hold back this write");
         wire.extend(&out);
         (out.len(), work)
     }
@@ -135,11 +135,11 @@ impl TestCore {
                 (*total, total_work) = (*total + len, total_work + work);
             }
         }
-        self.blocks.end_turn();
+        self.blocks.end_iteration();
         (lens, total_work)
     }
 
-    fn end(&mut self, index: usize, cuts: bool) {
+    fn end_consumer(&mut self, index: usize, cuts: bool) {
         let consumer = &mut self.consumers[index];
         consumer.is_open = false;
         if cuts {
@@ -149,9 +149,9 @@ impl TestCore {
                 Coding::Gzip { .. } => |bytes| memchr::memmem::find(bytes, b"\n\n").map(|end| end + 2),
                 Coding::WebSocket { .. } => frame_len,
             };
-            consumer.queue.cut(&mut self.blocks, message_len);
+            consumer.queue.truncate_at_message_boundary(&mut self.blocks, message_len);
             consumer.plain.truncate(consumer.plain.len() - (before - consumer.queue.bytes()));
-            self.compressors.leave(&mut consumer.state);
+            self.compressors.leave_stream(&mut consumer.state);
         }
         if matches!(self.coding, Coding::Gzip { .. }) {
             let run = self.blocks.write_private(END_MARKER);
@@ -161,32 +161,32 @@ impl TestCore {
     }
 
     /// Ends all consumers and checks what they received. Returns the number of heartbeats that came early.
-    fn finish(mut self) -> usize {
+    fn finish_and_verify(mut self) -> usize {
         for index in 0..self.consumers.len() {
             if self.consumers[index].is_open {
-                self.end(index, false);
+                self.end_consumer(index, false);
             }
         }
         self.flush();
         let mut early = 0;
         for TestConsumer { plain, wire, state, .. } in &mut self.consumers {
-            let mut expected = messages(self.coding, plain, false).into_iter().peekable();
-            for message in messages(self.coding, wire, true) {
+            let mut expected = decode_messages(self.coding, plain, false).into_iter().peekable();
+            for message in decode_messages(self.coding, wire, true) {
                 if expected.next_if_eq(&message).is_none() {
                     assert!(message == HEARTBEAT && matches!(self.coding, Coding::Gzip { .. }), "{message:.60}");
                     early += 1;
                 }
             }
             assert_eq!(expected.count(), 0, "messages are missing");
-            self.compressors.leave(state);
+            self.compressors.leave_stream(state);
         }
-        assert_eq!(self.compressors.in_use(), 0);
+        assert_eq!(self.compressors.active_count(), 0);
         early
     }
 }
 
 /// Returns whether a write to a gzip body is empty or ends with a sync flush. Some inflaters yield nothing before one.
-fn is_flushed(coding: Coding, write: &[u8]) -> bool {
+fn ends_with_sync_flush(coding: Coding, write: &[u8]) -> bool {
     match coding {
         Coding::Gzip { output: Chunked, .. } => write.is_empty() || write.ends_with(b"\0\0\xff\xff\r\n"),
         Coding::Gzip { output: UntilClose, .. } => write.is_empty() || write.ends_with(b"\0\0\xff\xff"),
@@ -195,9 +195,9 @@ fn is_flushed(coding: Coding, write: &[u8]) -> bool {
 }
 
 /// Decodes a connection's bytes as a client does.
-fn messages(coding: Coding, mut bytes: &[u8], is_compressed: bool) -> Vec<String> {
+fn decode_messages(coding: Coding, mut bytes: &[u8], is_compressed: bool) -> Vec<String> {
     let Coding::Gzip { output, .. } = coding else {
-        return websocket_messages(bytes, coding == Coding::WebSocket { takeover: true });
+        return decode_websocket_messages(bytes, coding == Coding::WebSocket { takeover: true });
     };
     let mut body = if output == Chunked { Vec::new() } else { std::mem::take(&mut bytes).to_vec() };
     assert!(output == UntilClose || !is_compressed || bytes.ends_with(b"\r\n0\r\n\r\n"));
@@ -217,7 +217,7 @@ fn messages(coding: Coding, mut bytes: &[u8], is_compressed: bool) -> Vec<String
     text.split_inclusive("\n\n").map(str::to_owned).collect()
 }
 
-fn websocket_messages(mut bytes: &[u8], takeover: bool) -> Vec<String> {
+fn decode_websocket_messages(mut bytes: &[u8], takeover: bool) -> Vec<String> {
     let (mut inflater, mut messages) = (Decompress::new(false), Vec::new());
     while !bytes.is_empty() {
         let (frame, rest) = bytes.split_at(frame_len(bytes).unwrap());
@@ -253,7 +253,7 @@ enum TestStep {
     End { index: usize, cuts: bool },
 }
 
-fn step() -> impl Strategy<Value = TestStep> {
+fn arbitrary_step() -> impl Strategy<Value = TestStep> {
     let index = || 0..6_usize;
     // Some lengths put the end of a message near the end of a piece.
     let len = prop_oneof![16 => 0..3000_usize, 1 => 32_740..32_770_usize, 1 => 60_000..100_000_usize];
@@ -281,51 +281,51 @@ proptest! {
     fn each_consumer_inflates_to_its_uncompressed_stream(
         coding in prop::sample::select(&CODINGS[..]),
         compressors in 0..3_usize,
-        steps in prop::collection::vec(step(), 1..120),
+        steps in prop::collection::vec(arbitrary_step(), 1..120),
     ) {
         let (mut core, mut has_lone_heartbeats) = (TestCore::new(coding, compressors), false);
-        core.join(0);
-        core.join(0);
+        core.add_consumer(0);
+        core.add_consumer(0);
         for step in steps {
             let is_open = |index: usize| core.consumers.get(index).is_some_and(|consumer| consumer.is_open);
             match step {
-                TestStep::Join(group) if core.consumers.len() < 6 => core.join(group),
+                TestStep::Join(group) if core.consumers.len() < 6 => core.add_consumer(group),
                 TestStep::Publish { len, groups, dropped } => core.publish(len, groups, dropped),
                 TestStep::Replay { index, events } if is_open(index) => {
-                    let page: Vec<u8> = (0..events).flat_map(|_| core.event(500)).collect();
+                    let page: Vec<u8> = (0..events).flat_map(|_| core.next_event(500)).collect();
                     core.push_private(index, &page, PRIVATE);
                 }
-                TestStep::Reply(index) if is_open(index) => core.push_private(index, &core.framed(": x\n\n"), PRIVATE),
+                TestStep::Reply(index) if is_open(index) => core.push_private(index, &core.frame_text(": x\n\n"), PRIVATE),
                 TestStep::Heartbeat(index) if is_open(index) => {
                     has_lone_heartbeats = true;
-                    core.heartbeat(index);
+                    core.send_heartbeat(index);
                 }
                 TestStep::AllHeartbeats => {
                     core.flush();
                     let open: Vec<usize> = (0..core.consumers.len()).filter(|at| core.consumers[*at].is_open).collect();
-                    open.into_iter().for_each(|index| core.heartbeat(index));
+                    open.into_iter().for_each(|index| core.send_heartbeat(index));
                 }
                 TestStep::Write(index) if index < core.consumers.len() => drop(core.write(index)),
                 TestStep::Flush => drop(core.flush()),
                 TestStep::Detach(index) if is_open(index) => {
-                    core.consumers[index].queue.detach(&mut core.blocks, u64::MAX);
+                    core.consumers[index].queue.move_to_backlog(&mut core.blocks, u64::MAX);
                 }
                 TestStep::Move(index) if is_open(index) => {
                     let consumer = &mut core.consumers[index];
                     consumer.group ^= 1;
-                    core.compressors.join(&mut core.groups[consumer.group].0, &mut consumer.state);
+                    core.compressors.join_stream(&mut core.groups[consumer.group].0, &mut consumer.state);
                 }
-                TestStep::End { index, cuts } if is_open(index) => core.end(index, cuts),
+                TestStep::End { index, cuts } if is_open(index) => core.end_consumer(index, cuts),
                 _ => {}
             }
         }
-        let early_heartbeats = core.finish();
+        let early_heartbeats = core.finish_and_verify();
         prop_assert!(has_lone_heartbeats || early_heartbeats == 0);
     }
 }
 
 /// Publishes an event of 500 bytes to `groups`, and returns what [`TestCore::flush`] returns.
-fn deliver(core: &mut TestCore, groups: u8) -> (Vec<usize>, usize) {
+fn publish_and_flush(core: &mut TestCore, groups: u8) -> (Vec<usize>, usize) {
     core.publish(500, groups, None);
     core.flush()
 }
@@ -334,69 +334,69 @@ fn deliver(core: &mut TestCore, groups: u8) -> (Vec<usize>, usize) {
 const WITH_HISTORY: usize = 120;
 
 #[test]
-fn an_event_is_compressed_once_and_a_joiner_gets_in_step_at_one_reset() {
+fn event_is_compressed_once_and_new_consumer_joins_shared_stream_after_one_reset() {
     for coding in &CODINGS[..3] {
         let mut core = TestCore::new(*coding, 1);
-        (0..20).for_each(|_| core.join(0));
-        deliver(&mut core, 1);
-        let (lens, work) = deliver(&mut core, 1);
+        (0..20).for_each(|_| core.add_consumer(0));
+        publish_and_flush(&mut core, 1);
+        let (lens, work) = publish_and_flush(&mut core, 1);
         assert!(lens.iter().all(|len| *len < WITH_HISTORY), "{lens:?}");
         assert!(work < 600 + PIECE_WORK_BYTES);
-        core.join(0);
-        let rounds: Vec<Vec<usize>> = (0..200).map(|_| deliver(&mut core, 1).0).collect();
+        core.add_consumer(0);
+        let rounds: Vec<Vec<usize>> = (0..200).map(|_| publish_and_flush(&mut core, 1).0).collect();
         assert_eq!(rounds.iter().filter(|lens| lens[0] > 250).count(), 1, "expected exactly one reset");
         assert!(rounds[0][20] > WITH_HISTORY && rounds[0][20] < 500, "the joiner is compressed without history");
         assert!(rounds[100..].iter().all(|lens| lens[20] == lens[0]), "the joiner is in step");
-        core.finish();
+        core.finish_and_verify();
     }
 }
 
 #[test]
-fn heartbeats_and_short_websocket_replies_keep_consumers_in_step() {
+fn heartbeats_and_short_websocket_replies_keep_consumers_on_the_shared_stream() {
     for coding in &CODINGS[..3] {
         let mut core = TestCore::new(*coding, 1);
-        (0..4).for_each(|_| core.join(0));
-        deliver(&mut core, 1);
+        (0..4).for_each(|_| core.add_consumer(0));
+        publish_and_flush(&mut core, 1);
         for index in [0, 1, 0] {
-            core.heartbeat(index);
+            core.send_heartbeat(index);
             core.flush();
         }
         if matches!(coding, Coding::WebSocket { .. }) {
-            core.push_private(2, &core.framed(r#"{"type":"pong"}"#), PRIVATE);
+            core.push_private(2, &core.frame_text(r#"{"type":"pong"}"#), PRIVATE);
         }
-        let (lens, _) = deliver(&mut core, 1);
+        let (lens, _) = publish_and_flush(&mut core, 1);
         assert!(lens.iter().all(|len| *len < WITH_HISTORY), "{lens:?}");
-        core.finish();
+        core.finish_and_verify();
     }
 }
 
 #[test]
 fn a_long_websocket_message_is_compressed_once_for_all_groups() {
     let mut core = TestCore::new(CODINGS[2], 2);
-    (0..4).for_each(|index| core.join(index % 2));
-    deliver(&mut core, 3);
+    (0..4).for_each(|index| core.add_consumer(index % 2));
+    publish_and_flush(&mut core, 3);
     core.publish(1 << 20, 3, None);
     let (lens, work) = core.flush();
     assert!((1 << 20..5 << 18).contains(&work) && lens.iter().all(|len| *len < 3 << 18), "{work} {lens:?}");
-    deliver(&mut core, 3);
-    let (lens, _) = deliver(&mut core, 3);
+    publish_and_flush(&mut core, 3);
+    let (lens, _) = publish_and_flush(&mut core, 3);
     assert!(lens.iter().all(|len| *len < WITH_HISTORY), "the consumers are in step again: {lens:?}");
-    core.finish();
+    core.finish_and_verify();
 }
 
 #[test]
-fn a_cut_drops_a_long_websocket_message_unless_its_frame_has_begun() {
+fn disconnect_drops_a_long_websocket_message_unless_its_frame_has_begun() {
     for has_begun in [false, true] {
         let mut core = TestCore::new(CODINGS[2], 1);
-        core.join(0);
+        core.add_consumer(0);
         core.publish(300_000, 1, None);
         while core.write(0).0 == 0 && has_begun {}
-        core.end(0, true);
+        core.end_consumer(0, true);
         assert_eq!(core.consumers[0].queue.is_empty(), !has_begun);
         // A `closing` message can be long too.
-        let closing = core.event(200_000);
+        let closing = core.next_event(200_000);
         core.push_private(0, &closing, PRIVATE);
-        core.finish();
+        core.finish_and_verify();
     }
 }
 
@@ -405,49 +405,49 @@ fn a_long_websocket_message_goes_uncompressed_beyond_the_size_or_memory_limit() 
     let mut core = TestCore::new(CODINGS[3], 0);
     let lens = [MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX - 10, MESSAGE_BYTES_MAX - 10, 100_000];
     for (index, len) in lens.into_iter().enumerate() {
-        core.join(0);
-        core.push_private(index, &core.framed(&"x".repeat(len)), PRIVATE);
+        core.add_consumer(0);
+        core.push_private(index, &core.frame_text(&"x".repeat(len)), PRIVATE);
     }
     let (sent, _) = core.flush();
     let is_compressed: Vec<bool> = sent.iter().zip(lens).map(|(sent, len)| *sent < len).collect();
     assert_eq!(is_compressed, [false, true, true, false], "{sent:?}");
-    core.push_private(3, &core.framed(&"x".repeat(100_000)), PRIVATE);
+    core.push_private(3, &core.frame_text(&"x".repeat(100_000)), PRIVATE);
     assert!(core.flush().0[3] < 1000, "the memory is free again");
-    core.finish();
+    core.finish_and_verify();
 }
 
 #[test]
 fn long_websocket_messages_of_replays_share_the_work_limit() {
     let mut core = TestCore::new(CODINGS[2], 1);
     for index in 0..10 {
-        core.join(0);
-        let event = core.event(60_000);
+        core.add_consumer(0);
+        let event = core.next_event(60_000);
         core.push_private(index, &event, PRIVATE);
     }
     assert_eq!((0..10).filter(|index| core.write(*index).0 > 0).count(), 1);
-    core.finish();
+    core.finish_and_verify();
 }
 
 #[test]
 fn the_last_compressor_moves_to_the_group_that_saves_most() {
     let mut core = TestCore::new(CODINGS[0], 1);
-    core.join(0);
-    deliver(&mut core, 1);
-    (0..10).for_each(|_| core.join(1));
-    let (lens, _) = deliver(&mut core, 3);
+    core.add_consumer(0);
+    publish_and_flush(&mut core, 1);
+    (0..10).for_each(|_| core.add_consumer(1));
+    let (lens, _) = publish_and_flush(&mut core, 3);
     assert!(lens[0] < WITH_HISTORY && lens[1] > WITH_HISTORY, "{lens:?}");
-    let lens = (0..20).map(|_| deliver(&mut core, 3).0).last().unwrap();
+    let lens = (0..20).map(|_| publish_and_flush(&mut core, 3).0).last().unwrap();
     assert!(lens[0] > WITH_HISTORY && lens[10] < WITH_HISTORY, "{lens:?}");
-    assert_eq!(core.compressors.in_use(), 1);
-    core.finish();
+    assert_eq!(core.compressors.active_count(), 1);
+    core.finish_and_verify();
 }
 
 #[test]
 fn beyond_the_work_limit_replays_wait_and_live_events_go_uncompressed() {
     let mut core = TestCore::new(CODINGS[0], 0);
     for index in 0..20 {
-        core.join(0);
-        let page: Vec<u8> = (0..40).flat_map(|_| core.event(500)).collect();
+        core.add_consumer(0);
+        let page: Vec<u8> = (0..40).flat_map(|_| core.next_event(500)).collect();
         core.push_private(index, &page, PRIVATE);
     }
     let written = (0..20).filter(|index| core.write(*index).0 > 0).count();
@@ -460,10 +460,10 @@ fn beyond_the_work_limit_replays_wait_and_live_events_go_uncompressed() {
         })
         .collect();
     assert!(lens[0] < 500 && lens[99] > 500, "{lens:?}");
-    core.finish();
+    core.finish_and_verify();
 }
 
 #[test]
 fn a_compressed_consumer_takes_little_memory() {
-    assert!(crate::base::footprint::allocation(size_of::<CompressionState>()) <= 112);
+    assert!(crate::base::footprint::allocation_bytes(size_of::<CompressionState>()) <= 112);
 }

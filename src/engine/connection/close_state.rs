@@ -52,7 +52,7 @@ impl CloseState {
     }
 
     /// Returns the reason for closing, once there is one.
-    pub(in crate::engine) const fn ending(&self) -> Option<Ending> {
+    pub(in crate::engine) const fn reason(&self) -> Option<Ending> {
         self.ending
     }
 
@@ -71,7 +71,7 @@ impl CloseState {
     }
 
     /// Enters [`ClosePhase::Finishing`]. Returns false if the connection was not open.
-    pub(in crate::engine) const fn finish(&mut self, linger: Linger) -> bool {
+    pub(in crate::engine) const fn begin_finishing(&mut self, linger: Linger) -> bool {
         let was_open = self.is_open();
         if was_open {
             self.phase = ClosePhase::Finishing(linger);
@@ -80,14 +80,14 @@ impl CloseState {
     }
 
     /// Handles an emptied write queue. Returns whether the connection entered [`ClosePhase::Lingering`].
-    pub(in crate::engine) const fn on_written(&mut self) -> bool {
+    pub(in crate::engine) const fn on_queue_emptied(&mut self) -> bool {
         let ClosePhase::Finishing(linger) = self.phase else { return false };
         self.phase = ClosePhase::Lingering(linger);
         true
     }
 
     /// Enters [`ClosePhase::Over`]. Returns false if the connection was already in that phase.
-    pub(in crate::engine) const fn end(&mut self) -> bool {
+    pub(in crate::engine) const fn mark_ended(&mut self) -> bool {
         let was_over = matches!(self.phase, ClosePhase::Over);
         self.phase = ClosePhase::Over;
         !was_over
@@ -105,7 +105,7 @@ impl Linger {
     /// Creates limits with a timeout that write progress extends. Up to [`DISCARD_BYTES_MAX`] of input are discarded.
     pub(in crate::engine) fn new(timeout: Duration) -> Self {
         Self {
-            timeout_ms: milliseconds(timeout),
+            timeout_ms: timeout_millis(timeout),
             strict: false,
             is_response: false,
             discard_bytes: DISCARD_BYTES_MAX as u32,
@@ -113,7 +113,7 @@ impl Linger {
     }
 
     /// Creates limits with a timeout that write progress does not extend.
-    pub(in crate::engine) fn strict(timeout: Duration) -> Self {
+    pub(in crate::engine) fn with_fixed_timeout(timeout: Duration) -> Self {
         Self { strict: true, ..Self::new(timeout) }
     }
 
@@ -122,12 +122,12 @@ impl Linger {
         Self { is_response: true, ..Self::new(timeout) }
     }
 
-    pub(in crate::engine) const fn is_response(self) -> bool {
+    pub(in crate::engine) const fn starts_after_response(self) -> bool {
         self.is_response
     }
 
-    pub(in crate::engine) fn shorten(&mut self, timeout: Duration) {
-        self.timeout_ms = self.timeout_ms.min(milliseconds(timeout));
+    pub(in crate::engine) fn shorten_timeout(&mut self, timeout: Duration) {
+        self.timeout_ms = self.timeout_ms.min(timeout_millis(timeout));
     }
 
     pub(in crate::engine) fn deadline(self, progress_at: Now) -> Deadline {
@@ -139,14 +139,14 @@ impl Linger {
     }
 
     /// Counts discarded input. Returns whether it is within the limit.
-    pub(in crate::engine) fn discard(&mut self, bytes: usize) -> bool {
+    pub(in crate::engine) fn count_discarded(&mut self, bytes: usize) -> bool {
         let left = u32::try_from(bytes).ok().and_then(|bytes| self.discard_bytes.checked_sub(bytes));
         self.discard_bytes = left.unwrap_or(0);
         left.is_some()
     }
 }
 
-fn milliseconds(timeout: Duration) -> u32 {
+fn timeout_millis(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }
 
@@ -158,25 +158,28 @@ mod tests {
     fn close_phase_only_advances_and_keeps_the_first_reason() {
         let linger = Linger::new(Duration::from_secs(1));
         let mut close_state = CloseState::new();
-        assert!(!close_state.on_written(), "a write must not finish a connection that is not closing");
+        assert!(!close_state.on_queue_emptied(), "a write must not finish a connection that is not closing");
         assert!(close_state.set_reason(Ending::Timeout) && close_state.is_open());
-        assert!(close_state.finish(linger) && !close_state.finish(Linger::strict(Duration::ZERO)));
-        assert!(close_state.on_written() && !close_state.on_written());
+        assert!(
+            close_state.begin_finishing(linger)
+                && !close_state.begin_finishing(Linger::with_fixed_timeout(Duration::ZERO))
+        );
+        assert!(close_state.on_queue_emptied() && !close_state.on_queue_emptied());
         assert_eq!(close_state.phase(), ClosePhase::Lingering(linger));
         assert!(!close_state.set_reason(Ending::Peer));
-        assert!(close_state.end() && !close_state.end() && !close_state.finish(linger));
-        assert_eq!((close_state.phase(), close_state.ending()), (ClosePhase::Over, Some(Ending::Timeout)));
+        assert!(close_state.mark_ended() && !close_state.mark_ended() && !close_state.begin_finishing(linger));
+        assert_eq!((close_state.phase(), close_state.reason()), (ClosePhase::Over, Some(Ending::Timeout)));
     }
 
     #[test]
-    fn a_lingering_close_ends_by_bytes_and_by_time() {
+    fn lingering_close_ends_at_its_byte_limit_or_timeout() {
         let mut linger = Linger::new(Duration::from_secs(5));
         assert_eq!(linger.deadline(Now(1000)), Deadline(6000));
-        linger.shorten(Duration::from_secs(1));
+        linger.shorten_timeout(Duration::from_secs(1));
         assert_eq!(linger.deadline(Now(1000)), Deadline(2000));
-        linger.shorten(Duration::from_secs(3));
+        linger.shorten_timeout(Duration::from_secs(3));
         assert_eq!(linger.deadline(Now(1000)), Deadline(2000));
-        assert!(linger.discard(DISCARD_BYTES_MAX));
-        assert!(!linger.discard(1));
+        assert!(linger.count_discarded(DISCARD_BYTES_MAX));
+        assert!(!linger.count_discarded(1));
     }
 }

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
-use crate::engine::connection::timers::Stagger;
+use crate::engine::connection::timers::Jitter;
 use crate::engine::service::{EventStreamOpen, Group};
 use crate::limits::{DISCARD_BYTES_MAX, STANDSTILL_MIN};
 use crate::wire::http1::StreamFraming;
@@ -26,7 +26,7 @@ pub(in crate::engine) struct EventStream {
     /// The time of the last heartbeat, unless it was far too late. If this equals `sent_at`, no message has followed
     /// it.
     heartbeat_at: Option<Now>,
-    stagger: Stagger,
+    stagger: Jitter,
     discarded_bytes: usize,
     /// The client's FIN has been handled.
     probed: bool,
@@ -43,7 +43,7 @@ impl EventStream {
             heartbeat_interval: open.heartbeat_interval,
             sent_at: now,
             heartbeat_at: None,
-            stagger: Stagger::of(seed),
+            stagger: Jitter::for_slot(seed),
             discarded_bytes: 0,
             probed: false,
         }
@@ -66,7 +66,7 @@ impl EventStream {
         self.sent_at = now;
     }
 
-    pub(in crate::engine) const fn set_interval(&mut self, interval: Duration) {
+    pub(in crate::engine) const fn set_heartbeat_interval(&mut self, interval: Duration) {
         self.heartbeat_interval = interval;
     }
 
@@ -74,7 +74,7 @@ impl EventStream {
     pub(in crate::engine) fn deadline(&self) -> Deadline {
         let interval = self.heartbeat_interval;
         let follows_heartbeat = self.heartbeat_at == Some(self.sent_at);
-        self.sent_at.after(if follows_heartbeat { interval } else { self.stagger.shorten(interval) })
+        self.sent_at.after(if follows_heartbeat { interval } else { self.stagger.shorten_interval(interval) })
     }
 
     /// Appends a heartbeat to `out` if one is due. If bytes are still queued (`idle` is false), only restarts the
@@ -92,7 +92,7 @@ impl EventStream {
     }
 
     /// Handles the client's FIN. The first call appends a heartbeat to `out` if the queue is empty (`idle`).
-    pub(in crate::engine) fn on_client_end(&mut self, now: Now, idle: bool, out: &mut Vec<u8>) {
+    pub(in crate::engine) fn on_client_eof(&mut self, now: Now, idle: bool, out: &mut Vec<u8>) {
         if !std::mem::replace(&mut self.probed, true) && idle {
             self.framing.encode(out, self.heartbeat);
             self.sent_at = now;
@@ -100,22 +100,22 @@ impl EventStream {
     }
 
     /// Counts discarded input. Returns whether it is within the limit.
-    pub(in crate::engine) const fn discard(&mut self, bytes: usize) -> bool {
+    pub(in crate::engine) const fn count_discarded(&mut self, bytes: usize) -> bool {
         self.discarded_bytes = self.discarded_bytes.saturating_add(bytes);
         self.discarded_bytes <= DISCARD_BYTES_MAX
     }
 }
 
 /// Returns the function that measures the first message in bytes with this framing.
-pub(in crate::engine) const fn message_len(framing: StreamFraming) -> fn(&[u8]) -> Option<usize> {
+pub(in crate::engine) const fn message_len_fn(framing: StreamFraming) -> fn(&[u8]) -> Option<usize> {
     match framing {
         StreamFraming::Chunked => chunk_len,
-        StreamFraming::UntilClose => block_len,
+        StreamFraming::UntilClose => sse_message_len,
     }
 }
 
 /// Returns the length of an SSE event or comment, including its blank line.
-fn block_len(bytes: &[u8]) -> Option<usize> {
+fn sse_message_len(bytes: &[u8]) -> Option<usize> {
     memchr::memmem::find(bytes, b"\n\n").map(|end| end + 2)
 }
 
@@ -123,7 +123,7 @@ fn block_len(bytes: &[u8]) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn stream(framing: StreamFraming, seed: u32) -> EventStream {
+    fn test_stream(framing: StreamFraming, seed: u32) -> EventStream {
         let open = EventStreamOpen {
             group: Group(0),
             fields: Vec::new(),
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn first_heartbeats_are_spread_over_half_an_interval() {
-        let firsts: Vec<u64> = (0..100).map(|seed| stream(StreamFraming::Chunked, seed).deadline().0).collect();
+        let firsts: Vec<u64> = (0..100).map(|seed| test_stream(StreamFraming::Chunked, seed).deadline().0).collect();
         assert!(firsts.iter().all(|at| (105_000..=110_000).contains(at)));
         let early = firsts.iter().filter(|at| **at < 107_500).count();
         assert!((30..70).contains(&early), "{early} of 100 in the first half");
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn heartbeats_stay_spread_at_startup_after_a_common_event_and_after_a_pause() {
-        let open = |seed| EventStream { sent_at: Now(0), ..stream(StreamFraming::Chunked, seed) };
+        let open = |seed| EventStream { sent_at: Now(0), ..test_stream(StreamFraming::Chunked, seed) };
         let mut streams: Vec<EventStream> = (0..1000).map(open).collect();
         assert!(largest_burst(&streams) <= 25);
         for sse in &mut streams {
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn idle_stream_gets_a_heartbeat_and_a_delivery_postpones_it() {
-        let (mut sse, mut out) = (stream(StreamFraming::Chunked, 0), Vec::new());
+        let (mut sse, mut out) = (test_stream(StreamFraming::Chunked, 0), Vec::new());
         sse.on_pushed(Now(104_000));
         sse.on_deadline(Now(110_000), true, &mut out);
         assert!(out.is_empty());
@@ -180,11 +180,11 @@ mod tests {
 
     #[test]
     fn changed_interval_counts_from_the_last_message() {
-        let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
+        let (mut sse, mut out) = (test_stream(StreamFraming::UntilClose, 0), Vec::new());
         sse.on_pushed(Now(104_000));
-        sse.set_interval(Duration::from_secs(2));
+        sse.set_heartbeat_interval(Duration::from_secs(2));
         assert_eq!(sse.deadline(), Deadline(106_000));
-        sse.set_interval(Duration::from_secs(60));
+        sse.set_heartbeat_interval(Duration::from_secs(60));
         sse.on_deadline(Now(106_000), true, &mut out);
         assert!(out.is_empty());
         assert_eq!(sse.deadline(), Deadline(164_000));
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn no_heartbeat_is_added_to_a_non_empty_queue() {
-        let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
+        let (mut sse, mut out) = (test_stream(StreamFraming::UntilClose, 0), Vec::new());
         sse.on_deadline(Now(120_000), false, &mut out);
         assert!(out.is_empty());
         assert_eq!(sse.deadline(), Deadline(130_000));
@@ -200,21 +200,21 @@ mod tests {
 
     #[test]
     fn half_closed_client_is_probed_once() {
-        let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
-        sse.on_client_end(Now(101_000), true, &mut out);
+        let (mut sse, mut out) = (test_stream(StreamFraming::UntilClose, 0), Vec::new());
+        sse.on_client_eof(Now(101_000), true, &mut out);
         assert_eq!(out, b": ping\n\n");
         assert_eq!(sse.deadline(), Deadline(111_000));
-        sse.on_client_end(Now(102_000), true, &mut out);
+        sse.on_client_eof(Now(102_000), true, &mut out);
         assert_eq!(out, b": ping\n\n");
-        let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
-        sse.on_client_end(Now(101_000), false, &mut out);
+        let (mut sse, mut out) = (test_stream(StreamFraming::UntilClose, 0), Vec::new());
+        sse.on_client_eof(Now(101_000), false, &mut out);
         assert!(out.is_empty(), "no ping is needed while output is queued");
     }
 
     #[test]
     fn the_end_of_a_message_is_found_in_either_framing() {
-        assert_eq!(message_len(StreamFraming::UntilClose)(b"data: 1\n\ndata: 2\n\n"), Some(9));
-        assert_eq!(message_len(StreamFraming::UntilClose)(b"data: 1\n"), None);
-        assert_eq!(message_len(StreamFraming::Chunked)(b"3\r\nabc\r\n3\r\n"), Some(8));
+        assert_eq!(message_len_fn(StreamFraming::UntilClose)(b"data: 1\n\ndata: 2\n\n"), Some(9));
+        assert_eq!(message_len_fn(StreamFraming::UntilClose)(b"data: 1\n"), None);
+        assert_eq!(message_len_fn(StreamFraming::Chunked)(b"3\r\nabc\r\n3\r\n"), Some(8));
     }
 }

@@ -1,6 +1,6 @@
 //! The HTTP state machine of a connection, which decodes requests and bodies. It does no I/O.
 //!
-//! `core/host/feed.rs` drives it, calls the service and sets the timeouts.
+//! `core/service_host/feed.rs` drives it, calls the service and sets the timeouts.
 //!
 //! ```text
 //! Head ──request──▶ Answer ──read_body──▶ Body ──complete──▶ Answer ──answer──▶ Head
@@ -14,18 +14,18 @@
 use std::time::Duration;
 
 use crate::base::time::Now;
-use crate::engine::connection::upload::UploadTimer;
-use crate::engine::service::{HttpFault, Terms};
+use crate::engine::connection::upload_timer::UploadTimer;
+use crate::engine::service::{HttpError, Terms};
 use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
 use crate::ops::metrics::{Endpoint, RouteLabel};
 use crate::wire::Decoded;
 use crate::wire::deflate::offer::CompressionOffer;
-use crate::wire::http1::answer::Fields;
-use crate::wire::http1::body::{BodyDecoder, BodyFault};
-use crate::wire::http1::fault::HeadFault;
-use crate::wire::http1::gzip::{Inflater, has_coding};
+use crate::wire::http1::body::{BodyDecoder, BodyError};
+use crate::wire::http1::gzip::{Inflater, has_content_encoding};
 use crate::wire::http1::head::{HeadLimits, HeadSearch};
+use crate::wire::http1::head_error::HeadError;
 use crate::wire::http1::response::ReplyTo;
+use crate::wire::http1::response_value::Fields;
 use crate::wire::http1::{Framing, RequestHead, Version};
 
 /// A body's largest initial capacity. The buffer grows as bytes arrive, because a client can declare any length for
@@ -54,14 +54,14 @@ enum HttpState {
 
 /// The CORS headers and the metric label of a response.
 #[derive(Debug, Clone)]
-pub(in crate::engine) struct ResponseTerms {
+pub(in crate::engine) struct ResponseMetadata {
     pub(in crate::engine) fields: Fields,
     pub(in crate::engine) endpoint: Endpoint,
     /// The label that is counted instead of `endpoint`.
     pub(in crate::engine) route: Option<RouteLabel>,
 }
 
-impl ResponseTerms {
+impl ResponseMetadata {
     pub(in crate::engine) fn new(Terms { fields, endpoint }: Terms, route: Option<RouteLabel>) -> Self {
         Self { fields, endpoint, route }
     }
@@ -78,7 +78,7 @@ struct Exchange {
     gzip: bool,
     /// The compression that the response may use. Empty if compression is off.
     offer: CompressionOffer,
-    terms: Option<ResponseTerms>,
+    terms: Option<ResponseMetadata>,
     /// The request has been passed to the service.
     passed_on: bool,
     /// An interim response has been sent, to find out whether the client has left.
@@ -113,7 +113,7 @@ pub(in crate::engine) enum HttpStep<'a> {
         body: Vec<u8>,
     },
     /// The request is invalid. It needs an error response, which closes the connection.
-    Fault(HttpFault),
+    Fault(HttpError),
     /// An unwanted body has ended. The next request follows.
     Discarded,
     /// An unwanted body is too long or malformed, so the connection must close.
@@ -142,16 +142,16 @@ impl Http {
     }
 
     /// Decodes one step. Returns the bytes consumed; the rest must be passed again.
-    pub(in crate::engine) fn next<'a>(&mut self, input: &'a [u8], limits: &HeadLimits) -> (usize, HttpStep<'a>) {
+    pub(in crate::engine) fn decode_next<'a>(&mut self, input: &'a [u8], limits: &HeadLimits) -> (usize, HttpStep<'a>) {
         match &mut self.state {
-            HttpState::Head | HttpState::Deferred => self.next_head(input, limits),
+            HttpState::Head | HttpState::Deferred => self.decode_head(input, limits),
             HttpState::Answer(_) => (0, HttpStep::Need),
-            HttpState::Body(_) => self.next_body(input),
-            HttpState::Discard { .. } => self.next_discarded(input),
+            HttpState::Body(_) => self.decode_body(input),
+            HttpState::Discard { .. } => self.discard_body(input),
         }
     }
 
-    pub(in crate::engine) const fn takes_input(&self) -> bool {
+    pub(in crate::engine) const fn accepts_input(&self) -> bool {
         !matches!(self.state, HttpState::Answer(_))
     }
 
@@ -159,7 +159,7 @@ impl Http {
         matches!(self.state, HttpState::Head) && self.search.is_begun()
     }
 
-    pub(in crate::engine) const fn waiting(&self) -> WaitingFor {
+    pub(in crate::engine) const fn waiting_for(&self) -> WaitingFor {
         match &self.state {
             HttpState::Head if self.search.is_begun() => WaitingFor::Head,
             HttpState::Head => WaitingFor::Request,
@@ -171,56 +171,56 @@ impl Http {
     }
 
     /// Sets the CORS headers and metric label for the pending response.
-    pub(in crate::engine) fn set_terms(&mut self, terms: Terms, route: Option<RouteLabel>) {
+    pub(in crate::engine) fn set_response_metadata(&mut self, terms: Terms, route: Option<RouteLabel>) {
         if let HttpState::Answer(exchange) = &mut self.state {
-            exchange.terms = Some(ResponseTerms::new(terms, route));
+            exchange.terms = Some(ResponseMetadata::new(terms, route));
         }
     }
 
     /// Records the compression that the response to the current request may use.
-    pub(in crate::engine) fn set_offer(&mut self, offer: CompressionOffer) {
+    pub(in crate::engine) fn set_compression_offer(&mut self, offer: CompressionOffer) {
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.offer = offer;
         }
     }
 
     /// Returns the compression that the response to the current request may use.
-    pub(in crate::engine) fn offer(&self) -> CompressionOffer {
+    pub(in crate::engine) fn compression_offer(&self) -> CompressionOffer {
         if let HttpState::Answer(exchange) = &self.state { exchange.offer } else { CompressionOffer::NONE }
     }
 
-    pub(in crate::engine) const fn has_terms(&self) -> bool {
+    pub(in crate::engine) const fn has_response_metadata(&self) -> bool {
         matches!(&self.state, HttpState::Answer(Exchange { terms: Some(_), .. }))
     }
 
     /// Records that the current request is being passed to the service.
-    pub(in crate::engine) fn note_passed_on(&mut self) {
+    pub(in crate::engine) fn mark_dispatched(&mut self) {
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.passed_on = true;
         }
     }
 
     /// Returns true once for each unanswered request that may get an interim response.
-    pub(in crate::engine) fn begin_probe(&mut self) -> bool {
+    pub(in crate::engine) fn try_begin_interim_response(&mut self) -> bool {
         let HttpState::Answer(exchange) = &mut self.state else { return false };
         exchange.to.version == Version::Http11 && !std::mem::replace(&mut exchange.is_probed, true)
     }
 
     /// Records when the current request's body was complete.
-    pub(in crate::engine) fn note_read(&mut self, now: Duration) {
+    pub(in crate::engine) fn record_body_complete(&mut self, now: Duration) {
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.read_at = Some(now);
         }
     }
 
-    pub(in crate::engine) const fn read_at(&self) -> Option<Duration> {
+    pub(in crate::engine) const fn body_completed_at(&self) -> Option<Duration> {
         match &self.state {
             HttpState::Answer(exchange) => exchange.read_at,
             _ => None,
         }
     }
 
-    pub(in crate::engine) const fn is_passed_on(&self) -> bool {
+    pub(in crate::engine) const fn is_dispatched(&self) -> bool {
         matches!(&self.state, HttpState::Answer(Exchange { passed_on: true, .. }))
     }
 
@@ -236,13 +236,13 @@ impl Http {
         bytes_max: usize,
         now: Now,
         time: Duration,
-    ) -> Result<bool, HttpFault> {
+    ) -> Result<bool, HttpError> {
         let HttpState::Answer(exchange) = &mut self.state else { return Ok(false) };
         let unread = exchange.unread;
         if let Framing::Length(length) = unread
             && usize::try_from(length).map_or(true, |length| length > bytes_max)
         {
-            return Err(HttpFault::BodyTooLarge(bytes_max));
+            return Err(HttpError::BodyTooLarge(bytes_max));
         }
         let HttpState::Answer(mut exchange) = std::mem::take(&mut self.state) else { return Ok(false) };
         exchange.unread = Framing::None;
@@ -262,8 +262,8 @@ impl Http {
 
     /// Prepares for an error response that closes the connection. Must not be called while a body is being discarded,
     /// because that request already has its response.
-    pub(in crate::engine) fn fail(&mut self) {
-        self.await_answer();
+    pub(in crate::engine) fn prepare_error_response(&mut self) {
+        self.await_response();
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.to.keep_alive = false;
         }
@@ -271,7 +271,7 @@ impl Http {
 
     /// Completes the current request. Returns how to encode the response, including whether the connection stays open,
     /// or `None` if no request awaits a response.
-    pub(in crate::engine) fn answer(&mut self, close: bool) -> Option<(ReplyTo, Option<ResponseTerms>)> {
+    pub(in crate::engine) fn complete_request(&mut self, close: bool) -> Option<(ReplyTo, Option<ResponseMetadata>)> {
         if !matches!(self.state, HttpState::Answer(_)) {
             return None;
         }
@@ -311,61 +311,61 @@ impl Http {
     }
 
     /// Reports the body's progress to its timer.
-    pub(in crate::engine) fn note_received(&mut self, now: Now) {
+    pub(in crate::engine) fn record_upload_progress(&mut self, now: Now) {
         if let HttpState::Body(body) = &mut self.state {
             body.upload.on_bytes(body.bytes.len(), now);
         }
     }
 
-    pub(in crate::engine) const fn upload(&self) -> Option<&UploadTimer> {
+    pub(in crate::engine) const fn upload_timer(&self) -> Option<&UploadTimer> {
         match &self.state {
             HttpState::Body(body) => Some(&body.upload),
             _ => None,
         }
     }
 
-    pub(in crate::engine) const fn upload_mut(&mut self) -> Option<&mut UploadTimer> {
+    pub(in crate::engine) const fn upload_timer_mut(&mut self) -> Option<&mut UploadTimer> {
         match &mut self.state {
             HttpState::Body(body) => Some(&mut body.upload),
             _ => None,
         }
     }
 
-    pub(in crate::engine) const fn is_receiving(&self) -> bool {
+    pub(in crate::engine) const fn is_receiving_body(&self) -> bool {
         matches!(self.state, HttpState::Body(_))
     }
 
-    /// Returns whether a gzip body is being received. Each call of [`Http::next`] then uses only part of its input.
+    /// Returns whether a gzip body is being received. Each call of [`Http::decode_next`] then uses only part of its input.
     pub(in crate::engine) const fn is_inflating(&self) -> bool {
         matches!(&self.state, HttpState::Body(body) if body.exchange.gzip)
     }
 
-    fn await_answer(&mut self) {
+    fn await_response(&mut self) {
         self.state = HttpState::Answer(match std::mem::take(&mut self.state) {
             HttpState::Answer(exchange) => exchange,
             HttpState::Body(body) => body.exchange,
-            HttpState::Head | HttpState::Deferred | HttpState::Discard { .. } => Exchange::unreadable(),
+            HttpState::Head | HttpState::Deferred | HttpState::Discard { .. } => Exchange::for_invalid_request(),
         });
     }
 
-    fn next_head<'a>(&mut self, input: &'a [u8], limits: &HeadLimits) -> (usize, HttpStep<'a>) {
+    fn decode_head<'a>(&mut self, input: &'a [u8], limits: &HeadLimits) -> (usize, HttpStep<'a>) {
         if input.is_empty() {
             return (0, HttpStep::Need);
         }
         match self.search.decode(input, limits) {
             Decoded::Need => (0, HttpStep::Need),
             Decoded::Done { value, consumed } => {
-                self.state = HttpState::Answer(Exchange::of(&value));
+                self.state = HttpState::Answer(Exchange::from_head(&value));
                 (consumed, HttpStep::Request(value))
             }
             Decoded::Invalid(fault) => {
-                self.state = HttpState::Answer(Exchange::unreadable());
-                (0, HttpStep::Fault(head_fault(fault)))
+                self.state = HttpState::Answer(Exchange::for_invalid_request());
+                (0, HttpStep::Fault(head_error_to_http_error(fault)))
             }
         }
     }
 
-    fn next_body<'a>(&mut self, input: &'a [u8]) -> (usize, HttpStep<'a>) {
+    fn decode_body<'a>(&mut self, input: &'a [u8]) -> (usize, HttpStep<'a>) {
         let HttpState::Body(body) = &mut self.state else { return (0, HttpStep::Need) };
         let decoded = if body.exchange.gzip {
             body.inflater.step(&mut body.decoder, input, body.bytes_max, &mut body.bytes)
@@ -376,21 +376,21 @@ impl Http {
             Ok(progress) if !progress.done => (progress.consumed, HttpStep::Need),
             Ok(progress) => {
                 let (tag, content) = (body.tag, std::mem::take(&mut body.bytes));
-                self.await_answer();
+                self.await_response();
                 (progress.consumed, HttpStep::Body { tag, body: content })
             }
             Err(fault) => {
                 let fault = match fault {
-                    BodyFault::Malformed(rule) => HttpFault::Malformed(rule),
-                    BodyFault::TooLarge => HttpFault::BodyTooLarge(body.bytes_max),
+                    BodyError::Malformed(rule) => HttpError::Malformed(rule),
+                    BodyError::TooLarge => HttpError::BodyTooLarge(body.bytes_max),
                 };
-                self.fail();
+                self.prepare_error_response();
                 (0, HttpStep::Fault(fault))
             }
         }
     }
 
-    fn next_discarded<'a>(&mut self, input: &'a [u8]) -> (usize, HttpStep<'a>) {
+    fn discard_body<'a>(&mut self, input: &'a [u8]) -> (usize, HttpStep<'a>) {
         let HttpState::Discard { decoder, bytes } = &mut self.state else { return (0, HttpStep::Need) };
         match decoder.skip(input) {
             Ok(progress) if progress.done => {
@@ -408,12 +408,13 @@ impl Http {
 }
 
 impl Exchange {
-    fn of(head: &RequestHead<'_>) -> Self {
+    fn from_head(head: &RequestHead<'_>) -> Self {
         Self {
             to: ReplyTo { version: head.version, keep_alive: head.keep_alive, head: head.method == "HEAD" },
             unread: head.framing,
             expect_continue: head.expect_continue,
-            gzip: !matches!(head.framing, Framing::None | Framing::Length(0)) && has_coding(head, &["gzip", "x-gzip"]),
+            gzip: !matches!(head.framing, Framing::None | Framing::Length(0))
+                && has_content_encoding(head, &["gzip", "x-gzip"]),
             offer: CompressionOffer::NONE,
             terms: None,
             passed_on: false,
@@ -423,7 +424,7 @@ impl Exchange {
     }
 
     /// Returns the state for a request that could not be parsed. Its response closes the connection.
-    const fn unreadable() -> Self {
+    const fn for_invalid_request() -> Self {
         Self {
             to: ReplyTo { version: Version::Http11, keep_alive: false, head: false },
             unread: Framing::None,
@@ -446,13 +447,13 @@ const fn initial_capacity(content: Framing) -> usize {
     }
 }
 
-fn head_fault(fault: HeadFault) -> HttpFault {
+fn head_error_to_http_error(fault: HeadError) -> HttpError {
     match fault {
-        HeadFault::Malformed(rule) => HttpFault::Malformed(rule),
-        HeadFault::Version => HttpFault::Version,
-        HeadFault::UriTooLong => HttpFault::UriTooLong,
-        HeadFault::HeadTooLarge => HttpFault::HeadTooLarge,
-        HeadFault::TooManyFields => HttpFault::TooManyFields,
+        HeadError::Malformed(rule) => HttpError::Malformed(rule),
+        HeadError::Version => HttpError::Version,
+        HeadError::UriTooLong => HttpError::UriTooLong,
+        HeadError::HeadTooLarge => HttpError::HeadTooLarge,
+        HeadError::TooManyFields => HttpError::TooManyFields,
     }
 }
 
@@ -466,7 +467,7 @@ mod tests {
     const TIME: Duration = Duration::from_secs(30);
 
     /// Feeds the input in two parts, split at `cut`. Reads each POST body and responds to every request.
-    fn drive(input: &[u8], cut: usize) -> Vec<String> {
+    fn feed_split_input(input: &[u8], cut: usize) -> Vec<String> {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
         let mut log = Vec::new();
         let mut kept: Vec<u8> = Vec::new();
@@ -474,9 +475,9 @@ mod tests {
             kept.extend_from_slice(piece);
             loop {
                 let bytes = std::mem::take(&mut kept);
-                let (used, step) = http.next(&bytes, &limits);
+                let (used, step) = http.decode_next(&bytes, &limits);
                 let mut answer = |http: &mut Http, what: String| {
-                    let (to, _) = http.answer(false).expect("a request should be waiting for its response");
+                    let (to, _) = http.complete_request(false).expect("a request should be waiting for its response");
                     let keep_alive = to.keep_alive;
                     log.push(format!("{what} {keep_alive}"));
                     keep_alive
@@ -491,7 +492,7 @@ mod tests {
                         match http.read_body(7, Vec::new(), LIMIT, Now(0), TIME) {
                             Ok(_) => true,
                             Err(fault) => {
-                                http.fail();
+                                http.prepare_error_response();
                                 answer(&mut http, format!("{method} {fault:?}"))
                             }
                         }
@@ -520,15 +521,15 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(input: &str, expected: &[&str]) {
+    fn assert_steps(input: &str, expected: &[&str]) {
         for cut in 0..=input.len() {
-            assert_eq!(drive(input.as_bytes(), cut), expected, "cut at {cut}");
+            assert_eq!(feed_split_input(input.as_bytes(), cut), expected, "cut at {cut}");
         }
     }
 
     #[test]
-    fn pipelined_requests_come_one_by_one() {
-        check(
+    fn pipelined_requests_are_decoded_one_at_a_time() {
+        assert_steps(
             "GET /a HTTP/1.1\r\nHost: x\r\n\r\nPOST /b HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello\
              POST /c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhe\r\n3\r\nllo\r\n0\r\n\r\n\
              GET /d HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",
@@ -538,11 +539,11 @@ mod tests {
 
     #[test]
     fn oversized_body_closes_the_connection() {
-        check(
+        assert_steps(
             "POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 21\r\n\r\n012345678901234567890",
             &["POST BodyTooLarge(20) false"],
         );
-        check(
+        assert_steps(
             "POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n14\r\n01234567890123456789\r\n1\r\n0",
             &["BodyTooLarge(20) false"],
         );
@@ -550,48 +551,51 @@ mod tests {
 
     #[test]
     fn invalid_request_closes_the_connection() {
-        check("GET / HTTP/2.0\r\n\r\n", &["Version false"]);
+        assert_steps("GET / HTTP/2.0\r\n\r\n", &["Version false"]);
     }
 
     #[test]
     fn unwanted_body_is_discarded_up_to_a_limit() {
-        check(
+        assert_steps(
             "GET /a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabcGET /b HTTP/1.1\r\nHost: x\r\n\r\n",
             &["GET /a true", "GET /b true"],
         );
-        check(
+        assert_steps(
             "GET /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\nzz\r\n",
             &["GET /a true", "abandon"],
         );
         let endless = format!("GET /a HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", DISCARD_BYTES_MAX + 1);
-        check(&endless, &["GET /a false"]);
+        assert_steps(&endless, &["GET /a false"]);
     }
 
     #[test]
     fn response_instead_of_100_continue_closes_the_connection() {
-        check("GET /a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n", &["GET /a false"]);
+        assert_steps(
+            "GET /a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n",
+            &["GET /a false"],
+        );
     }
 
     #[test]
     fn each_request_is_answered_once() {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
-        assert!(http.answer(false).is_none());
-        http.next(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", &limits);
-        assert!(!http.takes_input());
-        assert!(http.answer(false).is_some_and(|(to, _)| to.keep_alive && to.version == Version::Http10));
-        assert!(http.answer(false).is_none());
+        assert!(http.complete_request(false).is_none());
+        http.decode_next(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", &limits);
+        assert!(!http.accepts_input());
+        assert!(http.complete_request(false).is_some_and(|(to, _)| to.keep_alive && to.version == Version::Http10));
+        assert!(http.complete_request(false).is_none());
     }
 
     #[test]
-    fn only_content_extends_the_body_timeout() {
+    fn only_content_bytes_extend_the_body_timeout() {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
-        http.next(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", &limits);
-        assert!(http.upload_mut().is_none());
+        http.decode_next(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", &limits);
+        assert!(http.upload_timer_mut().is_none());
         http.read_body(0, Vec::new(), 90_000, Now(500), TIME).unwrap();
         let mut deadline = |input: &[u8], now| {
-            http.next(input, &limits);
-            http.note_received(Now(now));
-            http.upload_mut().unwrap().deadline().0
+            http.decode_next(input, &limits);
+            http.record_upload_progress(Now(now));
+            http.upload_timer_mut().unwrap().deadline().0
         };
         assert_eq!(deadline(b"4e20\r\n", 20_000), 30_500);
         assert_eq!(deadline(&[b'x'; 20_000], 25_000), 36_000);
@@ -600,17 +604,17 @@ mod tests {
     }
 
     #[test]
-    fn the_terms_are_kept_until_the_answer() {
+    fn response_metadata_is_kept_until_the_response() {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
-        http.next(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n", &limits);
-        assert!(!http.has_terms() && !http.is_passed_on());
-        http.set_terms(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events }, None);
-        http.note_passed_on();
+        http.decode_next(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n", &limits);
+        assert!(!http.has_response_metadata() && !http.is_dispatched());
+        http.set_response_metadata(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events }, None);
+        http.mark_dispatched();
         http.read_body(0, Vec::new(), 9, Now(0), TIME).unwrap();
-        http.fail();
-        assert!(http.has_terms() && http.is_passed_on());
-        let (to, terms) = http.answer(false).unwrap();
+        http.prepare_error_response();
+        assert!(http.has_response_metadata() && http.is_dispatched());
+        let (to, terms) = http.complete_request(false).unwrap();
         assert!(!to.keep_alive && terms.is_some_and(|terms| terms.fields == [("vary", "origin".into())]));
-        assert!(!http.has_terms());
+        assert!(!http.has_response_metadata());
     }
 }

@@ -8,11 +8,11 @@
 pub(super) mod close_state;
 pub(super) mod event_stream;
 pub(super) mod http;
-pub(super) mod leftover;
-pub(super) mod membership;
-pub(super) mod socket_use;
+pub(super) mod leftover_input;
+pub(super) mod list_membership;
+pub(super) mod socket_memory;
 pub(super) mod timers;
-pub(super) mod upload;
+pub(super) mod upload_timer;
 pub(super) mod websocket;
 
 use crate::base::time::{Deadline, Now};
@@ -20,11 +20,11 @@ use crate::engine::compression::CompressionState;
 use crate::engine::connection::close_state::{ClosePhase, CloseState};
 use crate::engine::connection::event_stream::EventStream;
 use crate::engine::connection::http::Http;
-use crate::engine::connection::leftover::Leftover;
-use crate::engine::connection::membership::Membership;
-use crate::engine::connection::socket_use::SocketUse;
+use crate::engine::connection::leftover_input::LeftoverInput;
+use crate::engine::connection::list_membership::ListMembership;
+use crate::engine::connection::socket_memory::SocketMemory;
 use crate::engine::connection::timers::Timers;
-use crate::engine::connection::upload::UploadTimer;
+use crate::engine::connection::upload_timer::UploadTimer;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::receive_buffer::ReceiveBuffer;
 use crate::engine::service::Group;
@@ -44,9 +44,9 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) protocol: ProtocolState,
     pub(in crate::engine) close_state: CloseState,
     pub(in crate::engine) queue: WriteQueue,
-    pub(in crate::engine) leftover: Option<Box<Leftover>>,
+    pub(in crate::engine) leftover: Option<Box<LeftoverInput>>,
     pub(in crate::engine) timers: Timers,
-    pub(in crate::engine) membership: Membership,
+    pub(in crate::engine) membership: ListMembership,
     /// The audience of the push that last found the queue empty. It selects the flush list.
     pub(in crate::engine) audience: Audience,
     /// When the socket last accepted data, or data was added to an empty queue.
@@ -62,12 +62,12 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) next_event_write: Deadline,
     /// The queued bytes that the write delay has held back since the last write.
     pub(in crate::engine) delayed_bytes: u32,
-    pub(in crate::engine) socket_use: SocketUse,
+    pub(in crate::engine) socket_use: SocketMemory,
     pub(in crate::engine) receive_buffer: ReceiveBuffer,
     pub(in crate::engine) move_state: MoveState,
 }
 
-/// Whether a connection has changed its core (`core/moving.rs`).
+/// Whether a connection has changed its core (`core/migration.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum MoveState {
     Unmoved,
@@ -135,7 +135,7 @@ impl Connection {
             queue: WriteQueue::default(),
             leftover: None,
             timers: Timers::new(),
-            membership: Membership::default(),
+            membership: ListMembership::default(),
             audience: Audience::default(),
             progress_at: now,
             behind_since: now,
@@ -144,7 +144,7 @@ impl Connection {
             compression: None,
             next_event_write: Deadline(0),
             delayed_bytes: 0,
-            socket_use: SocketUse::default(),
+            socket_use: SocketMemory::default(),
             receive_buffer: ReceiveBuffer::default(),
             move_state: MoveState::Unmoved,
         }
@@ -175,14 +175,14 @@ impl Connection {
     }
 
     /// Returns whether this consumer causes backpressure when it reads slowly.
-    pub(in crate::engine) fn slows(&self) -> bool {
+    pub(in crate::engine) fn causes_backpressure(&self) -> bool {
         !matches!(&self.protocol, ProtocolState::WebSocket(protocol) if !protocol.rules().slows)
     }
 
     /// Returns whether the service may queue messages.
-    pub(in crate::engine) fn takes_pushes(&self) -> bool {
+    pub(in crate::engine) fn accepts_pushes(&self) -> bool {
         self.close_state.is_open()
-            && self.close_state.ending().is_none()
+            && self.close_state.reason().is_none()
             && match &self.protocol {
                 ProtocolState::Http(_) => false,
                 ProtocolState::WebSocket(protocol) => protocol.is_open(),
@@ -191,7 +191,7 @@ impl Connection {
     }
 
     /// Returns whether input can be processed or discarded now.
-    pub(in crate::engine) fn takes_input(&self) -> bool {
+    pub(in crate::engine) fn accepts_input(&self) -> bool {
         match (self.close_state.phase(), &self.protocol) {
             (ClosePhase::Over, _) => false,
             (ClosePhase::Finishing(_) | ClosePhase::Lingering(_), _) => true,
@@ -199,9 +199,9 @@ impl Connection {
             (ClosePhase::Open, ProtocolState::Http(protocol)) => {
                 // Nothing may be queued after a compressed response until that has been written.
                 let is_compressing = self.compression.is_some() && !self.queue.is_empty();
-                protocol.takes_input() && self.queue.bytes() <= QUEUED_RESPONSE_BYTES_MAX && !is_compressing
+                protocol.accepts_input() && self.queue.bytes() <= QUEUED_RESPONSE_BYTES_MAX && !is_compressing
             }
-            (ClosePhase::Open, ProtocolState::WebSocket(protocol)) => protocol.takes_input(),
+            (ClosePhase::Open, ProtocolState::WebSocket(protocol)) => protocol.accepts_input(),
             (ClosePhase::Open, ProtocolState::EventStream(_)) => true,
         }
     }
@@ -232,11 +232,11 @@ impl Connection {
     }
 
     /// Returns the bytes received of an incomplete HTTP request, if there is one.
-    pub(in crate::engine) fn unfinished_bytes(&self) -> Option<usize> {
+    pub(in crate::engine) fn partial_request_bytes(&self) -> Option<usize> {
         let ProtocolState::Http(protocol) = &self.protocol else { return None };
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.len());
-        let unfinished = self.close_state.is_open() && (protocol.is_receiving() || protocol.has_partial_head());
-        let record = self.socket.tls().map_or(0, |tls| tls.partial().len());
+        let unfinished = self.close_state.is_open() && (protocol.is_receiving_body() || protocol.has_partial_head());
+        let record = self.socket.tls().map_or(0, |tls| tls.partial_input().len());
         unfinished.then(|| record + leftover + protocol.body_bytes())
     }
 
@@ -253,18 +253,18 @@ impl Connection {
     }
 
     /// Returns the function that measures the first message in a queued piece.
-    pub(in crate::engine) const fn message_len(&self) -> fn(&[u8]) -> Option<usize> {
+    pub(in crate::engine) const fn message_len_fn(&self) -> fn(&[u8]) -> Option<usize> {
         match &self.protocol {
             ProtocolState::WebSocket(_) => frame_len,
-            ProtocolState::EventStream(protocol) => event_stream::message_len(protocol.framing()),
+            ProtocolState::EventStream(protocol) => event_stream::message_len_fn(protocol.framing()),
             ProtocolState::Http(_) => |_| None,
         }
     }
 
-    pub(in crate::engine) fn upload(&self) -> Option<&UploadTimer> {
+    pub(in crate::engine) fn upload_timer(&self) -> Option<&UploadTimer> {
         match &self.protocol {
-            ProtocolState::Http(protocol) => protocol.upload(),
-            ProtocolState::WebSocket(protocol) => protocol.upload(),
+            ProtocolState::Http(protocol) => protocol.upload_timer(),
+            ProtocolState::WebSocket(protocol) => protocol.upload_timer(),
             ProtocolState::EventStream(_) => None,
         }
     }
@@ -280,10 +280,10 @@ impl ProtocolState {
         }
     }
 
-    pub(in crate::engine) fn upload_mut(&mut self) -> Option<&mut UploadTimer> {
+    pub(in crate::engine) fn upload_timer_mut(&mut self) -> Option<&mut UploadTimer> {
         match self {
-            Self::Http(protocol) => protocol.upload_mut(),
-            Self::WebSocket(protocol) => protocol.upload_mut(),
+            Self::Http(protocol) => protocol.upload_timer_mut(),
+            Self::WebSocket(protocol) => protocol.upload_timer_mut(),
             Self::EventStream(_) => None,
         }
     }
@@ -295,7 +295,7 @@ mod tests {
 
     /// Ten thousand idle consumers are normal, so every field counts.
     #[test]
-    fn an_idle_consumer_is_small() {
+    fn an_idle_consumer_uses_little_memory() {
         assert!(size_of::<Connection>() <= 352, "{} bytes", size_of::<Connection>());
     }
 }

@@ -21,23 +21,23 @@ pub(in crate::engine) struct Timers {
 /// A fixed per-connection jitter for heartbeats and pings, so that connections that opened or were active together do
 /// not all send at once.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::engine) struct Stagger(u16);
+pub(in crate::engine) struct Jitter(u16);
 
-impl Stagger {
+impl Jitter {
     /// Returns the stagger of the connection in `slot`. Fibonacci hashing puts neighbouring slots far apart.
-    pub(in crate::engine) const fn of(slot: u32) -> Self {
+    pub(in crate::engine) const fn for_slot(slot: u32) -> Self {
         Self((slot.wrapping_mul(2_654_435_769) >> 16) as u16)
     }
 
     /// Shortens `interval` by less than half.
-    pub(in crate::engine) fn shorten(self, interval: Duration) -> Duration {
+    pub(in crate::engine) fn shorten_interval(self, interval: Duration) -> Duration {
         interval - interval / (1 << 17) * u32::from(self.0)
     }
 }
 
 /// Which timers have expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine) struct Due {
+pub(in crate::engine) struct ExpiredTimers {
     pub(in crate::engine) deadline: bool,
     pub(in crate::engine) alarm: bool,
 }
@@ -72,12 +72,12 @@ impl Timers {
     }
 
     /// Records that the connection has no wheel entry, as on a new core. Must be followed by [`Self::arm`].
-    pub(in crate::engine) const fn forget_entry(&mut self) {
+    pub(in crate::engine) const fn clear_wheel_entry(&mut self) {
         self.armed = NEVER;
     }
 
     /// Handles an expired wheel entry. Returns false if it is stale.
-    pub(in crate::engine) fn on_entry(&mut self, now: Now) -> bool {
+    pub(in crate::engine) fn on_wheel_entry_expired(&mut self, now: Now) -> bool {
         let is_due = self.armed.is_due(now);
         if is_due {
             self.armed = NEVER;
@@ -86,7 +86,7 @@ impl Timers {
     }
 
     /// Clears and returns the expired timers. Must be followed by [`Self::arm`].
-    pub(in crate::engine) fn take_due(&mut self, now: Now) -> Due {
+    pub(in crate::engine) fn take_expired(&mut self, now: Now) -> ExpiredTimers {
         let take = |at: &mut Deadline| {
             let is_due = at.is_due(now);
             if is_due {
@@ -94,7 +94,7 @@ impl Timers {
             }
             is_due
         };
-        Due { deadline: take(&mut self.deadline), alarm: take(&mut self.alarm) }
+        ExpiredTimers { deadline: take(&mut self.deadline), alarm: take(&mut self.alarm) }
     }
 }
 
@@ -111,10 +111,14 @@ mod tests {
         timers.set_deadline(Deadline(50));
         timers.set_alarm(Deadline(30));
         assert_eq!(timers.arm(), None, "the timer that is set for 20 fires first");
-        assert!(!timers.on_entry(Now(19)) && timers.on_entry(Now(20)) && !timers.on_entry(Now(20)));
-        assert_eq!(timers.take_due(Now(20)), Due { deadline: false, alarm: false });
+        assert!(
+            !timers.on_wheel_entry_expired(Now(19))
+                && timers.on_wheel_entry_expired(Now(20))
+                && !timers.on_wheel_entry_expired(Now(20))
+        );
+        assert_eq!(timers.take_expired(Now(20)), ExpiredTimers { deadline: false, alarm: false });
         assert_eq!(timers.arm(), Some(Deadline(30)));
-        assert_eq!(timers.take_due(Now(50)), Due { deadline: true, alarm: true });
+        assert_eq!(timers.take_expired(Now(50)), ExpiredTimers { deadline: true, alarm: true });
         assert_eq!(timers.deadline(), NEVER);
     }
 }

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::time::{Deadline, Now, whole_ms};
-use crate::engine::connection::timers::Stagger;
-use crate::engine::connection::upload::UploadTimer;
+use crate::engine::connection::timers::Jitter;
+use crate::engine::connection::upload_timer::UploadTimer;
 use crate::engine::service::{Ending, Group, Liveness, WebSocketRules, WebSocketUpgrade};
 use crate::limits::{PROBE_TIME, STANDSTILL_MIN};
-use crate::wire::websocket::close::{CloseCode, Fault};
+use crate::wire::websocket::close::{CloseCode, WebSocketError};
 use crate::wire::websocket::frame::{encode_close, encode_ping, encode_pong};
 use crate::wire::websocket::{Incoming, MessageDecoder, Payload};
 
@@ -38,7 +38,7 @@ pub(in crate::engine) struct WebSocket {
     active_at: Now,
     /// The time of the last ping, or of the upgrade. With [`Liveness::Ticks`], this is the scheduled time.
     pinged_at: Now,
-    stagger: Stagger,
+    stagger: Jitter,
     /// Whether the pings are already staggered. If not, `stagger` shortens the wait for the next one.
     is_staggered: bool,
     /// Whether the last ping is a probe that the peer has not answered.
@@ -60,12 +60,12 @@ pub(in crate::engine) struct WebSocket {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::engine) enum InputEnd {
     Close(Option<CloseCode>),
-    Fault(Fault),
+    Fault(WebSocketError),
     Eof,
 }
 
 impl InputEnd {
-    pub(in crate::engine) const fn ending(self) -> Ending {
+    pub(in crate::engine) const fn close_reason(self) -> Ending {
         match self {
             Self::Close(_) | Self::Eof => Ending::Peer,
             Self::Fault(_) => Ending::ProtocolError,
@@ -97,7 +97,7 @@ pub(in crate::engine) enum WebSocketStep<'a> {
 
 /// The result of a liveness check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine) enum Silence {
+pub(in crate::engine) enum LivenessResult {
     /// Check again at this time.
     Until(Deadline),
     /// A ping was appended to `out`. Check again at this time.
@@ -119,7 +119,7 @@ impl WebSocket {
             state: WebSocketState::Open,
             active_at: now,
             pinged_at: now,
-            stagger: Stagger::default(),
+            stagger: Jitter::default(),
             is_staggered: false,
             is_probed: false,
             tolerates_silence: false,
@@ -133,7 +133,7 @@ impl WebSocket {
 
     /// Sets the jitter that brings the first ping forward, so that peers that connected or were active together are not
     /// all pinged at once.
-    pub(in crate::engine) const fn set_stagger(&mut self, stagger: Stagger) {
+    pub(in crate::engine) const fn set_ping_jitter(&mut self, stagger: Jitter) {
         self.stagger = stagger;
     }
 
@@ -147,7 +147,7 @@ impl WebSocket {
         self.decoder.set_memory_scarce(is_scarce);
     }
 
-    /// Returns whether [`Self::next`] has paused in the middle of its input, to limit the work of inflating.
+    /// Returns whether [`Self::decode_next`] has paused in the middle of its input, to limit the work of inflating.
     pub(in crate::engine) const fn is_inflating(&self) -> bool {
         self.decoder.is_paused()
     }
@@ -167,7 +167,11 @@ impl WebSocket {
 
     /// Decodes one step and appends any reply to `out`. Returns the bytes consumed, which are all of them if the step
     /// is [`WebSocketStep::Need`] and inflating has not paused.
-    pub(in crate::engine) fn next<'a>(&mut self, input: &'a mut [u8], out: &mut Vec<u8>) -> (usize, WebSocketStep<'a>) {
+    pub(in crate::engine) fn decode_next<'a>(
+        &mut self,
+        input: &'a mut [u8],
+        out: &mut Vec<u8>,
+    ) -> (usize, WebSocketStep<'a>) {
         let (used, incoming) = self.decoder.decode(input);
         let open = self.state == WebSocketState::Open;
         let step = match incoming {
@@ -184,23 +188,23 @@ impl WebSocket {
                 WebSocketStep::Done
             }
             Some(Incoming::Text(_) | Incoming::TooLarge | Incoming::Ping(_) | Incoming::Pong) => WebSocketStep::Done,
-            Some(Incoming::Close(code)) => self.on_end(InputEnd::Close(code), out),
-            Some(Incoming::Fault(fault)) => self.on_end(InputEnd::Fault(fault), out),
+            Some(Incoming::Close(code)) => self.on_input_end(InputEnd::Close(code), out),
+            Some(Incoming::Fault(fault)) => self.on_input_end(InputEnd::Fault(fault), out),
         };
         (used, step)
     }
 
     #[cold]
-    fn on_end(&mut self, end: InputEnd, out: &mut Vec<u8>) -> WebSocketStep<'static> {
-        if self.try_delay(end) {
+    fn on_input_end(&mut self, end: InputEnd, out: &mut Vec<u8>) -> WebSocketStep<'static> {
+        if self.try_delay_input_end(end) {
             return WebSocketStep::Done;
         }
-        self.answer_end(end, out);
-        WebSocketStep::Closed(end.ending())
+        self.reply_to_input_end(end, out);
+        WebSocketStep::Closed(end.close_reason())
     }
 
     /// Keeps `end` for later if the service still owes replies. Returns whether it does.
-    pub(in crate::engine) fn try_delay(&mut self, end: InputEnd) -> bool {
+    pub(in crate::engine) fn try_delay_input_end(&mut self, end: InputEnd) -> bool {
         self.delayed_end = self.delays_close.then(|| Box::new(end));
         self.delays_close
     }
@@ -212,7 +216,7 @@ impl WebSocket {
     }
 
     /// Enters the closed state, and appends a close frame to `out` if one is due.
-    pub(in crate::engine) fn answer_end(&mut self, end: InputEnd, out: &mut Vec<u8>) {
+    pub(in crate::engine) fn reply_to_input_end(&mut self, end: InputEnd, out: &mut Vec<u8>) {
         match end {
             _ if !self.is_open() => {}
             InputEnd::Close(code) => encode_close(out, code, ""),
@@ -225,7 +229,7 @@ impl WebSocket {
     pub(in crate::engine) fn on_close_queued(&mut self) {
         if self.state == WebSocketState::Open {
             self.state = WebSocketState::Closing;
-            self.decoder.read_past_messages();
+            self.decoder.discard_messages();
             self.upload = None;
         }
     }
@@ -234,7 +238,7 @@ impl WebSocket {
         self.state == WebSocketState::Open
     }
 
-    pub(in crate::engine) const fn takes_input(&self) -> bool {
+    pub(in crate::engine) const fn accepts_input(&self) -> bool {
         self.pong_bytes <= PONG_BYTES_MAX && self.delayed_end.is_none()
     }
 
@@ -257,7 +261,7 @@ impl WebSocket {
     }
 
     /// Reports the current message's progress to its timer. A new message gets the timeout `time`.
-    pub(in crate::engine) fn note_received(&mut self, now: Now, time: Duration) {
+    pub(in crate::engine) fn record_upload_progress(&mut self, now: Now, time: Duration) {
         if self.state == WebSocketState::Open && self.decoder.is_open() {
             let upload = self.upload.get_or_insert_with(|| Box::new(UploadTimer::new(now, time)));
             upload.on_bytes(self.decoder.message_bytes(), now);
@@ -266,11 +270,11 @@ impl WebSocket {
         }
     }
 
-    pub(in crate::engine) fn upload(&self) -> Option<&UploadTimer> {
+    pub(in crate::engine) fn upload_timer(&self) -> Option<&UploadTimer> {
         self.upload.as_deref()
     }
 
-    pub(in crate::engine) fn upload_mut(&mut self) -> Option<&mut UploadTimer> {
+    pub(in crate::engine) fn upload_timer_mut(&mut self) -> Option<&mut UploadTimer> {
         self.upload.as_deref_mut()
     }
 
@@ -290,19 +294,19 @@ impl WebSocket {
         std::mem::replace(&mut self.tolerates_silence, tolerate) && !tolerate && self.is_silent
     }
 
-    pub(in crate::engine) const fn is_probed(&self) -> bool {
+    pub(in crate::engine) const fn has_pending_probe(&self) -> bool {
         self.is_probed
     }
 
     /// Appends a ping to `out`, unless a probe is pending. Without activity within [`PROBE_TIME`], the peer is silent.
-    pub(in crate::engine) fn probe(&mut self, now: Now, out: &mut Vec<u8>) {
+    pub(in crate::engine) fn send_probe_ping(&mut self, now: Now, out: &mut Vec<u8>) {
         if !self.is_probed {
             encode_ping(out, b"");
             (self.is_probed, self.pinged_at, self.is_staggered) = (true, now, false);
         }
     }
 
-    /// Records the queue's size after replies from [`Self::next`] were queued.
+    /// Records the queue's size after replies from [`Self::decode_next`] were queued.
     pub(in crate::engine) fn on_replies_queued(&mut self, queue_bytes: usize) {
         if self.pong_bytes > 0 {
             self.pongs_end = u32::try_from(queue_bytes).unwrap_or(u32::MAX);
@@ -326,59 +330,59 @@ impl WebSocket {
         awake_since: Now,
         read: bool,
         out: &mut Vec<u8>,
-    ) -> Silence {
+    ) -> LivenessResult {
         if !read {
             (self.active_at, self.is_probed) = (now, false);
         }
         let active_at = self.active_at.max(awake_since);
-        let is_ping_due = self.ping_at().is_due(now);
+        let is_ping_due = self.next_ping_at().is_due(now);
         let is_idle = match self.rules.liveness {
             Liveness::Silence { silence_max, .. } => active_at.after(silence_max).is_due(now),
             Liveness::Ticks { silence_max, .. } => is_ping_due && active_at.after(silence_max).0 < now.0,
         };
         if is_idle && !self.tolerates_silence {
-            return Silence::TooLong;
+            return LivenessResult::TooLong;
         }
-        let has_missed_probe = self.probe_due(awake_since).is_some_and(|due| due.is_due(now));
+        let has_missed_probe = self.probe_deadline(awake_since).is_some_and(|due| due.is_due(now));
         self.is_probed &= !has_missed_probe;
         self.is_silent |= is_idle || has_missed_probe;
         if is_ping_due {
             encode_ping(out, b"");
-            let due = Now(self.ping_at().0);
+            let due = Now(self.next_ping_at().0);
             (self.pinged_at, self.is_staggered) = match self.rules.liveness {
                 // After a pause of the process, all pings are sent together, so they must be staggered again.
                 Liveness::Silence { .. } => (now, !due.after(STANDSTILL_MIN).is_due(now)),
                 Liveness::Ticks { every, .. } => (last_tick(due, every, now), true),
             };
         }
-        let next = self.next_check(awake_since);
-        if is_ping_due { Silence::Ping(next) } else { Silence::Until(next) }
+        let next = self.next_liveness_check(awake_since);
+        if is_ping_due { LivenessResult::Ping(next) } else { LivenessResult::Until(next) }
     }
 
     /// Returns the time of the next liveness check.
-    pub(in crate::engine) fn next_check(&self, awake_since: Now) -> Deadline {
+    pub(in crate::engine) fn next_liveness_check(&self, awake_since: Now) -> Deadline {
         let next = match self.rules.liveness {
             Liveness::Silence { silence_max, .. } if !(self.is_silent && self.tolerates_silence) => {
-                self.ping_at().min(self.active_at.max(awake_since).after(silence_max))
+                self.next_ping_at().min(self.active_at.max(awake_since).after(silence_max))
             }
-            Liveness::Silence { .. } | Liveness::Ticks { .. } => self.ping_at(),
+            Liveness::Silence { .. } | Liveness::Ticks { .. } => self.next_ping_at(),
         };
-        self.probe_due(awake_since).map_or(next, |due| due.min(next))
+        self.probe_deadline(awake_since).map_or(next, |due| due.min(next))
     }
 
-    fn probe_due(&self, awake_since: Now) -> Option<Deadline> {
+    fn probe_deadline(&self, awake_since: Now) -> Option<Deadline> {
         self.is_probed.then(|| self.pinged_at.max(awake_since).after(PROBE_TIME))
     }
 
-    fn ping_at(&self) -> Deadline {
+    fn next_ping_at(&self) -> Deadline {
         match self.rules.liveness {
             Liveness::Silence { ping_after, .. } => {
                 let got_only_pong = self.is_staggered && !self.pinged_at.after(PONG_TIME).is_due(self.active_at);
-                let wait = if got_only_pong { ping_after } else { self.stagger.shorten(ping_after) };
+                let wait = if got_only_pong { ping_after } else { self.stagger.shorten_interval(ping_after) };
                 self.active_at.max(self.pinged_at).after(wait)
             }
             Liveness::Ticks { every, .. } if self.is_staggered => self.pinged_at.after(every),
-            Liveness::Ticks { every, .. } => self.pinged_at.after(self.stagger.shorten(every)),
+            Liveness::Ticks { every, .. } => self.pinged_at.after(self.stagger.shorten_interval(every)),
         }
     }
 }
@@ -393,16 +397,16 @@ fn last_tick(from: Now, every: Duration, now: Now) -> Now {
 mod tests {
     use super::*;
 
-    fn websocket() -> WebSocket {
-        websocket_for(100)
+    fn test_websocket() -> WebSocket {
+        websocket_with_limit(100)
     }
 
-    fn websocket_for(message_bytes_max: usize) -> WebSocket {
+    fn websocket_with_limit(message_bytes_max: usize) -> WebSocket {
         let (ping_after, silence_max) = (Duration::from_secs(30), Duration::from_secs(90));
-        websocket_with(message_bytes_max, Liveness::Silence { ping_after, silence_max })
+        websocket_with_liveness(message_bytes_max, Liveness::Silence { ping_after, silence_max })
     }
 
-    fn websocket_with(message_bytes_max: usize, liveness: Liveness) -> WebSocket {
+    fn websocket_with_liveness(message_bytes_max: usize, liveness: Liveness) -> WebSocket {
         let rules = WebSocketRules {
             message_bytes_max,
             first_message_bytes_max: message_bytes_max / 2,
@@ -415,19 +419,19 @@ mod tests {
     }
 
     /// A client frame with the mask 0.
-    fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
+    fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
         let mut frame = vec![first, 0x80 | u8::try_from(payload.len()).unwrap(), 0, 0, 0, 0];
         frame.extend_from_slice(payload);
         frame
     }
 
     /// Feeds the input in two parts, split at `cut`. Returns the decoded steps and the replies.
-    fn drive(ws: &mut WebSocket, input: &[u8], cut: usize) -> (Vec<String>, Vec<u8>) {
+    fn feed_split_input(ws: &mut WebSocket, input: &[u8], cut: usize) -> (Vec<String>, Vec<u8>) {
         let (mut log, mut out) = (Vec::new(), Vec::new());
         for piece in [&input[..cut], &input[cut..]] {
             let (mut piece, mut at) = (piece.to_vec(), 0);
             loop {
-                let (used, step) = ws.next(&mut piece[at..], &mut out);
+                let (used, step) = ws.decode_next(&mut piece[at..], &mut out);
                 at += used;
                 match step {
                     WebSocketStep::Need => break,
@@ -445,9 +449,9 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(input: &[u8], log: &[&str], out: &[u8]) {
+    fn assert_steps_and_replies(input: &[u8], log: &[&str], out: &[u8]) {
         for cut in 0..=input.len() {
-            let (was, sent) = drive(&mut websocket(), input, cut);
+            let (was, sent) = feed_split_input(&mut test_websocket(), input, cut);
             assert_eq!(was, log, "cut at {cut}");
             assert_eq!(sent, out, "cut at {cut}");
         }
@@ -455,49 +459,55 @@ mod tests {
 
     #[test]
     fn messages_pass_and_pings_are_answered_between_them() {
-        let input = [frame(0x81, b"one"), frame(0x89, b"p"), frame(0x8a, b""), frame(0x81, b"two")];
-        check(&input.concat(), &["text one", "text two"], b"\x8a\x01p");
+        let input =
+            [client_frame(0x81, b"one"), client_frame(0x89, b"p"), client_frame(0x8a, b""), client_frame(0x81, b"two")];
+        assert_steps_and_replies(&input.concat(), &["text one", "text two"], b"\x8a\x01p");
     }
 
     #[test]
     fn oversized_first_message_is_reported_once_and_pings_still_get_pongs() {
-        let input = [frame(0x01, &[b'x'; 51]), frame(0x89, b"p"), frame(0x80, b"x"), frame(0x88, b"")];
-        check(&input.concat(), &["too large", "Peer"], b"\x8a\x01p\x88\x00");
-        let input = [frame(0x81, &[b'x'; 50]), frame(0x81, &[b'x'; 100]), frame(0x88, b"")];
-        let (log, _) = drive(&mut websocket(), &input.concat(), 7);
+        let input = [
+            client_frame(0x01, &[b'x'; 51]),
+            client_frame(0x89, b"p"),
+            client_frame(0x80, b"x"),
+            client_frame(0x88, b""),
+        ];
+        assert_steps_and_replies(&input.concat(), &["too large", "Peer"], b"\x8a\x01p\x88\x00");
+        let input = [client_frame(0x81, &[b'x'; 50]), client_frame(0x81, &[b'x'; 100]), client_frame(0x88, b"")];
+        let (log, _) = feed_split_input(&mut test_websocket(), &input.concat(), 7);
         assert_eq!(log.len(), 3, "the second message should have the general size limit: {log:?}");
     }
 
     #[test]
     fn message_timeout_starts_at_the_first_byte_and_content_extends_it() {
-        let mut ws = websocket_for(1 << 20);
+        let mut ws = websocket_with_limit(1 << 20);
         let mut at = |bytes: &[u8], second: u64| {
             let (mut bytes, mut used, mut out) = (bytes.to_vec(), 0, Vec::new());
             while used < bytes.len() {
-                used += ws.next(&mut bytes[used..], &mut out).0;
+                used += ws.decode_next(&mut bytes[used..], &mut out).0;
             }
-            ws.note_received(Now(second * 1000), Duration::from_secs(30));
-            ws.upload_mut().map(|upload| upload.deadline().0 / 1000)
+            ws.record_upload_progress(Now(second * 1000), Duration::from_secs(30));
+            ws.upload_timer_mut().map(|upload| upload.deadline().0 / 1000)
         };
         let large = |first: u8| [&[first, 0xfe, 0x30, 0, 0, 0, 0, 0][..], &[b'x'; 0x3000]].concat();
-        assert_eq!(at(&frame(0x81, b"whole"), 5), None);
+        assert_eq!(at(&client_frame(0x81, b"whole"), 5), None);
         assert_eq!(at(b"\x01", 10), Some(40), "a partial frame header should start the timeout");
         assert_eq!(at(&large(0x01)[1..], 35), Some(46));
-        assert_eq!(at(&frame(0x89, &[b'p'; 125]).repeat(200), 40), Some(46), "pings");
+        assert_eq!(at(&client_frame(0x89, &[b'p'; 125]).repeat(200), 40), Some(46), "pings");
         assert_eq!(at(&large(0x00), 44), Some(55));
         // The next message gets a new timeout.
-        assert_eq!(at(&[frame(0x80, b""), vec![0x81]].concat(), 50), Some(80));
+        assert_eq!(at(&[client_frame(0x80, b""), vec![0x81]].concat(), 50), Some(80));
         ws.on_close_queued();
-        assert!(ws.upload_mut().is_none());
+        assert!(ws.upload_timer_mut().is_none());
     }
 
     /// Runs the liveness checks from `from` to `until`, in seconds. Returns the second at which the connection ends.
-    fn run_checks(ws: &mut WebSocket, from: u64, until: u64) -> Option<u64> {
+    fn run_liveness_checks(ws: &mut WebSocket, from: u64, until: u64) -> Option<u64> {
         let mut now = Now(from * 1000);
         while now.0 <= until * 1000 {
             match ws.on_deadline(now, Now(0), true, &mut Vec::new()) {
-                Silence::TooLong => return Some(now.0 / 1000),
-                Silence::Ping(next) | Silence::Until(next) => {
+                LivenessResult::TooLong => return Some(now.0 / 1000),
+                LivenessResult::Ping(next) | LivenessResult::Until(next) => {
                     assert!(next.0 > now.0, "the next check must be in the future");
                     now = Now(next.0);
                 }
@@ -508,31 +518,35 @@ mod tests {
 
     #[test]
     fn a_tolerated_silence_is_reported_and_ends_with_any_activity() {
-        assert_eq!(run_checks(&mut websocket(), 0, 1000), Some(90));
-        let mut ws = websocket();
+        assert_eq!(run_liveness_checks(&mut test_websocket(), 0, 1000), Some(90));
+        let mut ws = test_websocket();
         ws.tolerate_silence(true);
-        assert_eq!((run_checks(&mut ws, 0, 89), ws.is_silent()), (None, false));
-        assert_eq!((run_checks(&mut ws, 90, 1000), ws.is_silent()), (None, true));
+        assert_eq!((run_liveness_checks(&mut ws, 0, 89), ws.is_silent()), (None, false));
+        assert_eq!((run_liveness_checks(&mut ws, 90, 1000), ws.is_silent()), (None, true));
         assert_eq!([ws.on_activity(Now(1_000_000)), ws.on_activity(Now(1_000_000))], [true, false]);
-        assert_eq!((run_checks(&mut ws, 1000, 1089), ws.is_silent()), (None, false));
+        assert_eq!((run_liveness_checks(&mut ws, 1000, 1089), ws.is_silent()), (None, false));
     }
 
     #[test]
-    fn a_probe_needs_activity_after_it_within_ten_seconds() {
+    fn probed_peer_must_show_activity_within_ten_seconds() {
         let probed = || {
-            let mut ws = websocket();
+            let mut ws = test_websocket();
             ws.on_activity(Now(5000));
-            ws.probe(Now(5000), &mut Vec::new());
-            ws.probe(Now(9000), &mut Vec::new());
+            ws.send_probe_ping(Now(5000), &mut Vec::new());
+            ws.send_probe_ping(Now(9000), &mut Vec::new());
             ws
         };
         let mut unanswered = probed();
-        assert_eq!((run_checks(&mut unanswered, 9, 14), unanswered.is_silent()), (None, false));
-        assert_eq!((run_checks(&mut unanswered, 14, 15), unanswered.is_silent()), (None, true));
-        assert_eq!(run_checks(&mut unanswered, 16, 1000), Some(95), "only the idle timeout closes the connection");
+        assert_eq!((run_liveness_checks(&mut unanswered, 9, 14), unanswered.is_silent()), (None, false));
+        assert_eq!((run_liveness_checks(&mut unanswered, 14, 15), unanswered.is_silent()), (None, true));
+        assert_eq!(
+            run_liveness_checks(&mut unanswered, 16, 1000),
+            Some(95),
+            "only the idle timeout closes the connection"
+        );
         let [mut answered, mut unread, mut paused] = [(); 3].map(|()| probed());
         answered.on_activity(Now(5000));
-        run_checks(&mut answered, 9, 60);
+        run_liveness_checks(&mut answered, 9, 60);
         unread.on_deadline(Now(15_000), Now(0), false, &mut Vec::new());
         paused.on_deadline(Now(60_000), Now(59_000), true, &mut Vec::new());
         assert_eq!([answered, unread, paused].map(|ws| ws.is_silent()), [false; 3]);
@@ -540,129 +554,142 @@ mod tests {
 
     #[test]
     fn a_close_is_echoed_with_its_code_or_empty() {
-        check(&frame(0x88, b""), &["Peer"], b"\x88\x00");
-        check(&frame(0x88, b"\x03\xe8bye"), &["Peer"], b"\x88\x02\x03\xe8");
-        check(&[frame(0x88, b""), frame(0x81, b"late")].concat(), &["Peer"], b"\x88\x00");
+        assert_steps_and_replies(&client_frame(0x88, b""), &["Peer"], b"\x88\x00");
+        assert_steps_and_replies(&client_frame(0x88, b"\x03\xe8bye"), &["Peer"], b"\x88\x02\x03\xe8");
+        assert_steps_and_replies(
+            &[client_frame(0x88, b""), client_frame(0x81, b"late")].concat(),
+            &["Peer"],
+            b"\x88\x00",
+        );
     }
 
     #[test]
     fn protocol_error_closes_with_the_rfc_code() {
-        let (log, out) = drive(&mut websocket(), &frame(0x88, b"\x03\xed"), 0);
+        let (log, out) = feed_split_input(&mut test_websocket(), &client_frame(0x88, b"\x03\xed"), 0);
         assert_eq!(log, ["ProtocolError"]);
         assert_eq!(&out[2..4], 1002_u16.to_be_bytes());
-        let (_, out) = drive(&mut websocket(), &frame(0x81, b"\xff"), 0);
+        let (_, out) = feed_split_input(&mut test_websocket(), &client_frame(0x81, b"\xff"), 0);
         assert_eq!(&out[2..4], 1007_u16.to_be_bytes());
     }
 
     #[test]
     fn after_our_close_frame_only_the_peers_close_is_handled() {
-        let mut ws = websocket();
+        let mut ws = test_websocket();
         ws.on_close_queued();
-        let input = [frame(0x81, b"one"), frame(0x89, b""), frame(0x88, b"\x03\xe9")].concat();
-        assert_eq!(drive(&mut ws, &input, 3), (vec!["Peer".to_owned()], Vec::new()));
+        let input = [client_frame(0x81, b"one"), client_frame(0x89, b""), client_frame(0x88, b"\x03\xe9")].concat();
+        assert_eq!(feed_split_input(&mut ws, &input, 3), (vec!["Peer".to_owned()], Vec::new()));
     }
 
     #[test]
-    fn a_flood_of_pings_stops_the_input_until_the_pongs_have_left() {
-        let mut ws = websocket();
+    fn ping_flood_pauses_input_until_the_pongs_are_sent() {
+        let mut ws = test_websocket();
         let mut out = Vec::new();
-        let ping = frame(0x89, &[0; 100]);
-        while ws.takes_input() {
-            ws.next(&mut ping.clone(), &mut out);
+        let ping = client_frame(0x89, &[0; 100]);
+        while ws.accepts_input() {
+            ws.decode_next(&mut ping.clone(), &mut out);
             ws.on_replies_queued(out.len() + 500);
         }
         assert!(out.len() <= PONG_BYTES_MAX as usize + 102);
         ws.on_sent(out.len());
-        assert!(!ws.takes_input(), "500 bytes were queued before the pongs");
+        assert!(!ws.accepts_input(), "500 bytes were queued before the pongs");
         ws.on_sent(500);
-        assert!(ws.takes_input());
+        assert!(ws.accepts_input());
     }
 
     #[test]
     fn idle_peer_is_pinged_and_then_times_out() {
-        let (mut ws, mut out) = (websocket(), Vec::new());
+        let (mut ws, mut out) = (test_websocket(), Vec::new());
         let mut at = |ws: &mut WebSocket, second: u64| ws.on_deadline(Now(second * 1000), Now(0), true, &mut out);
-        assert_eq!(at(&mut ws, 10), Silence::Until(Deadline(30_000)));
-        assert_eq!(at(&mut ws, 30), Silence::Ping(Deadline(60_000)));
-        assert_eq!(at(&mut ws, 60), Silence::Ping(Deadline(90_000)));
-        assert_eq!(at(&mut ws, 90), Silence::TooLong);
+        assert_eq!(at(&mut ws, 10), LivenessResult::Until(Deadline(30_000)));
+        assert_eq!(at(&mut ws, 30), LivenessResult::Ping(Deadline(60_000)));
+        assert_eq!(at(&mut ws, 60), LivenessResult::Ping(Deadline(90_000)));
+        assert_eq!(at(&mut ws, 90), LivenessResult::TooLong);
         ws.on_activity(Now(61_000));
-        assert_eq!(at(&mut ws, 90), Silence::Until(Deadline(91_000)));
+        assert_eq!(at(&mut ws, 90), LivenessResult::Until(Deadline(91_000)));
         assert_eq!(out, b"\x89\x00\x89\x00");
     }
 
     #[test]
     fn idle_time_restarts_after_a_stall_of_the_core() {
-        let (mut ws, mut out) = (websocket(), Vec::new());
+        let (mut ws, mut out) = (test_websocket(), Vec::new());
         let awake_since = Now(200_000);
         let mut at = |second: u64| ws.on_deadline(Now(second * 1000), awake_since, true, &mut out);
-        assert_eq!(at(200), Silence::Ping(Deadline(230_000)));
-        assert_eq!(at(230), Silence::Ping(Deadline(260_000)));
-        assert_eq!(at(260), Silence::Ping(Deadline(290_000)));
-        assert_eq!(at(290), Silence::TooLong);
+        assert_eq!(at(200), LivenessResult::Ping(Deadline(230_000)));
+        assert_eq!(at(230), LivenessResult::Ping(Deadline(260_000)));
+        assert_eq!(at(260), LivenessResult::Ping(Deadline(290_000)));
+        assert_eq!(at(290), LivenessResult::TooLong);
     }
 
     /// Returns a WebSocket that opens at −10 s, is pinged every 30 s, and has an idle timeout of 180 s.
-    fn ticking() -> WebSocket {
+    fn websocket_with_periodic_pings() -> WebSocket {
         let (every, silence_max) = (Duration::from_secs(30), Duration::from_secs(180));
-        websocket_with(100, Liveness::Ticks { every, silence_max })
+        websocket_with_liveness(100, Liveness::Ticks { every, silence_max })
     }
 
-    /// Returns a time relative to the zero of [`ticking`].
-    fn second(second: u64) -> Now {
+    /// Returns a time relative to the zero of [`websocket_with_periodic_pings`].
+    fn time_at_second(second: u64) -> Now {
         Now((second + 10) * 1000)
     }
 
     #[test]
-    fn a_link_dead_at_0_is_pinged_on_each_tick_and_closed_at_200() {
-        let (mut ws, mut out) = (ticking(), Vec::new());
-        assert_eq!(ws.next_check(Now(0)), Deadline(second(20).0));
-        ws.on_activity(second(0));
+    fn dead_peer_is_pinged_on_each_tick_and_closed_at_first_tick_after_idle_timeout() {
+        let (mut ws, mut out) = (websocket_with_periodic_pings(), Vec::new());
+        assert_eq!(ws.next_liveness_check(Now(0)), Deadline(time_at_second(20).0));
+        ws.on_activity(time_at_second(0));
         for tick in [20, 50, 80, 110, 140, 170] {
-            let (before, next) = (second(tick - 1), Deadline(second(tick + 30).0));
-            assert_eq!(ws.on_deadline(before, Now(0), true, &mut out), Silence::Until(Deadline(second(tick).0)));
+            let (before, next) = (time_at_second(tick - 1), Deadline(time_at_second(tick + 30).0));
+            assert_eq!(
+                ws.on_deadline(before, Now(0), true, &mut out),
+                LivenessResult::Until(Deadline(time_at_second(tick).0))
+            );
             // A late timer does not shift the ticks.
-            let late = Now(second(tick).0 + 7);
-            assert_eq!(ws.on_deadline(late, Now(0), true, &mut out), Silence::Ping(next));
+            let late = Now(time_at_second(tick).0 + 7);
+            assert_eq!(ws.on_deadline(late, Now(0), true, &mut out), LivenessResult::Ping(next));
         }
-        assert_eq!(ws.on_deadline(second(199), Now(0), true, &mut out), Silence::Until(Deadline(second(200).0)));
-        assert_eq!(ws.on_deadline(second(200), Now(0), true, &mut out), Silence::TooLong);
+        assert_eq!(
+            ws.on_deadline(time_at_second(199), Now(0), true, &mut out),
+            LivenessResult::Until(Deadline(time_at_second(200).0))
+        );
+        assert_eq!(ws.on_deadline(time_at_second(200), Now(0), true, &mut out), LivenessResult::TooLong);
         assert_eq!(out, b"\x89\x00".repeat(6));
     }
 
     #[test]
     fn peer_idle_for_exactly_the_timeout_survives_a_tick() {
         for (heard, passes) in [(20_000, true), (19_999, false)] {
-            let (mut ws, mut out) = (ticking(), Vec::new());
+            let (mut ws, mut out) = (websocket_with_periodic_pings(), Vec::new());
             ws.on_activity(Now(heard));
             let status = ws.on_deadline(Now(200_000), Now(0), true, &mut out);
-            assert_eq!(status == Silence::TooLong, !passes, "{status:?}");
+            assert_eq!(status == LivenessResult::TooLong, !passes, "{status:?}");
         }
     }
 
     #[test]
     fn stalled_core_skips_missed_ticks() {
-        let (mut ws, mut out) = (ticking(), Vec::new());
+        let (mut ws, mut out) = (websocket_with_periodic_pings(), Vec::new());
         let now = Now(1_000_000);
-        assert_eq!(ws.on_deadline(now, now, true, &mut out), Silence::Ping(Deadline(1_020_000)));
+        assert_eq!(ws.on_deadline(now, now, true, &mut out), LivenessResult::Ping(Deadline(1_020_000)));
         assert_eq!(out, b"\x89\x00");
     }
 
     #[test]
-    fn peers_that_connect_or_speak_together_are_pinged_apart() {
-        for (new, has_ticks) in [(websocket as fn() -> WebSocket, false), (ticking, true)] {
+    fn peers_that_were_active_together_are_pinged_at_different_times() {
+        for (new, has_ticks) in [(test_websocket as fn() -> WebSocket, false), (websocket_with_periodic_pings, true)] {
             let (mut first, mut after_speaking) = (Vec::new(), Vec::new());
             for slot in 0..150 {
                 let (mut ws, mut out) = (new(), Vec::new());
-                ws.set_stagger(Stagger::of(slot));
-                let due = ws.next_check(Now(0)).0;
+                ws.set_ping_jitter(Jitter::for_slot(slot));
+                let due = ws.next_liveness_check(Now(0)).0;
                 assert!((15_000..=30_000).contains(&due));
-                assert_eq!(ws.on_deadline(Now(due), Now(0), true, &mut out), Silence::Ping(Deadline(due + 30_000)));
+                assert_eq!(
+                    ws.on_deadline(Now(due), Now(0), true, &mut out),
+                    LivenessResult::Ping(Deadline(due + 30_000))
+                );
                 ws.on_activity(Now(due + 5));
-                assert_eq!(ws.next_check(Now(0)).0, due + if has_ticks { 30_000 } else { 30_005 });
+                assert_eq!(ws.next_liveness_check(Now(0)).0, due + if has_ticks { 30_000 } else { 30_005 });
                 ws.on_activity(Now(40_000));
                 first.push(due / 1000);
-                after_speaking.push(ws.next_check(Now(0)).0 / 1000);
+                after_speaking.push(ws.next_liveness_check(Now(0)).0 / 1000);
             }
             for seconds in [first, after_speaking] {
                 let busiest = seconds.iter().map(|second| seconds.iter().filter(|other| *other == second).count());
@@ -673,7 +700,7 @@ mod tests {
 
     #[test]
     fn paused_connection_does_not_count_as_idle() {
-        let (mut ws, mut out) = (websocket(), Vec::new());
-        assert_eq!(ws.on_deadline(Now(95_000), Now(0), false, &mut out), Silence::Until(Deadline(125_000)));
+        let (mut ws, mut out) = (test_websocket(), Vec::new());
+        assert_eq!(ws.on_deadline(Now(95_000), Now(0), false, &mut out), LivenessResult::Until(Deadline(125_000)));
     }
 }

@@ -11,7 +11,7 @@
 pub(in crate::engine) mod batch;
 mod budget;
 mod compressed;
-mod rationed;
+mod memory_limited;
 
 use std::io;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use tracing::debug;
 use self::batch::SendBatch;
 use self::budget::{BYTES_MAX, CALLS_MAX};
 use crate::engine::connection::close_state::ClosePhase;
-use crate::engine::connection::membership::OnList;
+use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
-use crate::engine::connections::lists::FlushList;
 use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::work_lists::FlushList;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::audience::Audience;
 use crate::engine::service::{ConnId, Ending};
@@ -46,15 +46,15 @@ impl Connections {
     /// Writes queued output within the budget. Small writes go through `batch` if there is one.
     pub(in crate::engine) fn flush(&mut self, resources: &mut CoreResources, mut batch: Option<&mut SendBatch>) {
         let mut flush = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
-        self.release_held(resources);
+        self.release_held_writes(resources);
         // A connection that rejoins a list waits for the next flush.
-        let (answers, consumers) = self.lists.flushes();
+        let (answers, consumers) = self.lists.flush_counts();
         resources.compression.compressors.begin_flush();
-        while resources.compression.compressors.admits_replay()
+        while resources.compression.compressors.can_compress_replay()
             && flush.calls > CALLS_MAX / 2
-            && let Some(id) = self.lists.next_compressing()
+            && let Some(id) = self.lists.next_awaiting_compressor()
         {
-            if !self.write_rationed(id, resources, &mut flush)
+            if !self.write_if_memory_limited(id, resources, &mut flush)
                 && let Some(mut conn) = self.find(id, resources)
             {
                 flush.write_compressed(&mut conn, None);
@@ -72,8 +72,8 @@ impl Connections {
             if let Some(batch) = batch.as_mut().filter(|_| audience != Audience::Small) {
                 batch.submit(self, resources);
             }
-            self.latency[index].begin_flush(resources.clock.precise(), waiting);
-            let written = flush.share(&consumers[index + 1..], |flush| {
+            self.latency[index].begin_flush(resources.clock.precise_now(), waiting);
+            let written = flush.with_audience_share(&consumers[index + 1..], |flush| {
                 self.flush_list(FlushList::Consumers(audience), waiting, resources, flush, batch.as_deref_mut())
             });
             self.latency[index].end_flush(written);
@@ -96,7 +96,7 @@ impl Connections {
         let mut visited = 0;
         while visited < waiting && flush.has_budget() {
             let next = self.lists.next_flush(list);
-            let next = next.filter(|&id| !self.write_rationed(id, resources, flush));
+            let next = next.filter(|&id| !self.write_if_memory_limited(id, resources, flush));
             if let Some(mut conn) = next.and_then(|id| self.find(id, resources)) {
                 if conn.compression.is_some() {
                     flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| list != FlushList::Responses));
@@ -112,7 +112,7 @@ impl Connections {
                         batch.submit(self, resources);
                     }
                 } else {
-                    flush.write(&mut conn);
+                    flush.write_connection(&mut conn);
                 }
             }
             visited += 1;
@@ -124,7 +124,11 @@ impl Connections {
     pub(in crate::engine) fn flush_one(&mut self, id: ConnId, resources: &mut CoreResources) {
         if let Some(mut conn) = self.find(id, resources) {
             let mut flush = FlushBudget { calls: 1, bytes: FAIR_BYTES_MAX };
-            if conn.compression.is_some() { flush.write_compressed(&mut conn, None) } else { flush.write(&mut conn) }
+            if conn.compression.is_some() {
+                flush.write_compressed(&mut conn, None)
+            } else {
+                flush.write_connection(&mut conn)
+            }
         }
     }
 
@@ -136,56 +140,56 @@ impl Connections {
             return true;
         }
         // Freeing a quarter at once spreads the cost of visiting all lagging consumers over many blocks.
-        let age = resources.output.blocks().age_to_free(bytes_max - bytes_max / 4);
+        let age = resources.output.blocks().seal_oldest_over_limit(bytes_max - bytes_max / 4);
         self.lists.retain_lagging(&mut self.all, |conn| {
-            detach(conn, resources, age);
-            lags(conn)
+            move_old_output_to_backlog(conn, resources, age);
+            is_lagging(conn)
         });
-        for id in self.lists.flushing() {
+        for id in self.lists.awaiting_flush() {
             if let Some(conn) = self.all.get_mut(*id) {
-                detach(conn, resources, age);
+                move_old_output_to_backlog(conn, resources, age);
             }
         }
-        !resources.process.is_backlog_far_over()
+        !resources.process.is_backlog_far_over_limit()
     }
 
     /// Records the delivery latency of the consumers that were written in this iteration.
     pub(in crate::engine) fn record_latency(&mut self, now: Duration, resources: &CoreResources) {
         for latency in &mut self.latency {
-            latency.end_turn(now, &resources.metrics.delivery_seconds);
+            latency.end_iteration(now, &resources.metrics.delivery_seconds);
         }
     }
 
     /// Periodically updates the metric of lagging consumers, and removes stale entries from their list.
-    pub(in crate::engine) fn count_lagging(&mut self, resources: &CoreResources) {
-        if self.lists.lagging() == 0 && self.lagging_at.is_none() {
+    pub(in crate::engine) fn update_lagging_metric(&mut self, resources: &CoreResources) {
+        if self.lists.lagging_count() == 0 && self.lagging_at.is_none() {
             return;
         }
         let now = resources.clock.now();
-        if self.lagging_at.is_none_or(|at| at.is_due(now)) || self.lists.lagging() > 2 * self.all.len() + 64 {
+        if self.lagging_at.is_none_or(|at| at.is_due(now)) || self.lists.lagging_count() > 2 * self.all.len() + 64 {
             let mut counts = [0; LaggingOver::COUNT];
             self.lists.retain_lagging(&mut self.all, |conn| {
-                let lags = lags(conn);
+                let lags = is_lagging(conn);
                 for (count, behind) in counts.iter_mut().zip(LaggingOver::members()) {
                     *count += u64::from(lags && conn.queue.bytes() > behind.bytes());
                 }
                 lags
             });
             LaggingOver::members().zip(counts).for_each(|(behind, count)| resources.metrics.lagging.set(behind, count));
-            self.lagging_at = (self.lists.lagging() > 0).then(|| now.after(COUNT_INTERVAL));
+            self.lagging_at = (self.lists.lagging_count() > 0).then(|| now.after(COUNT_INTERVAL));
         }
         // The metric must also fall when the last consumer catches up on an idle core.
         if let Some(at) = self.lagging_at {
-            resources.next_wakeup.note(at);
+            resources.next_wakeup.request_by(at);
         }
     }
 }
 
 impl FlushBudget {
     /// Takes a connection off its flush list and writes its queue.
-    fn write(&mut self, of: &mut ConnectionMut<'_>) {
+    fn write_connection(&mut self, of: &mut ConnectionMut<'_>) {
         let (conn, resources) = (&mut *of.conn, &mut *of.resources);
-        conn.membership.leave(OnList::Flush);
+        conn.membership.leave(WorkList::Flush);
         if conn.close_state.phase() == ClosePhase::Over {
             return;
         }
@@ -207,35 +211,35 @@ impl FlushBudget {
                 }
             }
         }
-        resources.count_backlog(conn, backlog_before);
+        resources.update_backlog_totals(conn, backlog_before);
         resources.metrics.writes.add((calls_before - self.calls) as u64);
         resources.metrics.bytes_out.add(sent as u64);
-        resources.log.note_written(of.id, sent);
+        resources.log.record_bytes_written(of.id, sent);
         match result {
             Ok(()) => of.after_write(sent),
-            Err(error) => of.fail_write(&error),
+            Err(error) => of.on_write_error(&error),
         }
     }
 }
 
 impl ConnectionMut<'_> {
     /// Ends a connection whose write failed.
-    fn fail_write(&mut self, error: &io::Error) {
+    fn on_write_error(&mut self, error: &io::Error) {
         // Input that waits for a move must be handled first. The next read or write fails too.
         if matches!(self.conn.move_state, MoveState::Requested(_)) {
             return;
         }
         debug!(slot = self.id.slot, %error, "cannot write to a client's socket");
-        self.end(if self.conn.flags.peer_ended { Ending::Peer } else { Ending::SocketError });
+        self.close_immediately(if self.conn.flags.peer_ended { Ending::Peer } else { Ending::SocketError });
     }
 
     /// Accounts for records that a TLS session produced itself, such as handshake replies, and schedules their write.
-    pub(in crate::engine) fn count_ciphertext(&mut self) {
+    pub(in crate::engine) fn schedule_pending_ciphertext(&mut self) {
         let unsent = self.conn.socket.unsent_bytes();
         if unsent > 0 {
             let before = self.conn.queue.backlog_bytes();
-            self.enqueue(|queue, _| queue.set_encrypted(unsent));
-            self.resources.count_backlog(self.conn, before);
+            self.enqueue(|queue, _| queue.set_encoded_bytes(unsent));
+            self.resources.update_backlog_totals(self.conn, before);
         }
     }
 
@@ -244,7 +248,7 @@ impl ConnectionMut<'_> {
     fn after_single_write(&mut self, sent: usize) {
         self.resources.metrics.writes.increment();
         self.resources.metrics.bytes_out.add(sent as u64);
-        self.resources.log.note_written(self.id, sent);
+        self.resources.log.record_bytes_written(self.id, sent);
         self.after_write(sent);
     }
 
@@ -256,7 +260,7 @@ impl ConnectionMut<'_> {
             && self.conn.queue.is_empty()
         {
             tls.close();
-            self.count_ciphertext();
+            self.schedule_pending_ciphertext();
         }
         let conn = &mut *self.conn;
         conn.delayed_bytes = 0;
@@ -269,18 +273,18 @@ impl ConnectionMut<'_> {
         }
         if conn.queue.is_empty() {
             if std::mem::take(&mut conn.flags.notify_drained) {
-                self.lists.note_drained(self.id);
+                self.lists.add_drained(self.id);
             }
-            if conn.close_state.on_written() {
-                conn.socket.shut_write();
+            if conn.close_state.on_queue_emptied() {
+                conn.socket.shutdown_write();
                 if conn.flags.peer_ended && !conn.flags.readable {
-                    return self.end_after_delivery(Ending::Complete);
+                    return self.close_after_delivery(Ending::Complete);
                 }
             }
         } else if conn.flags.writable {
             self.lists.schedule_flush(self.id, conn);
         } else {
-            self.lists.note_lagging(self.id, conn);
+            self.lists.add_lagging(self.id, conn);
         }
         // Input may have been paused until the queue shrank.
         self.lists.schedule_input(self.id, self.conn);
@@ -288,26 +292,27 @@ impl ConnectionMut<'_> {
 }
 
 /// Stores the `rest` of an encoded write, which the socket did not take.
-fn keep_unsent(conn: &mut Connection, rest: &[u8]) {
+fn store_unsent(conn: &mut Connection, rest: &[u8]) {
     if rest.is_empty() {
         return;
     }
     if let Some(tls) = conn.socket.tls_mut() {
-        tls.keep(rest);
+        tls.store_unsent(rest);
     } else if let Some(state) = &mut conn.compression {
         state.set_unsent(rest.into());
     }
-    conn.queue.set_encrypted(rest.len());
+    conn.queue.set_encoded_bytes(rest.len());
     conn.flags.writable = false;
 }
 
-fn lags(conn: &Connection) -> bool {
+fn is_lagging(conn: &Connection) -> bool {
     !conn.queue.is_empty() && !conn.flags.writable
 }
 
-fn detach(conn: &mut Connection, resources: &mut CoreResources, age: u64) {
+fn move_old_output_to_backlog(conn: &mut Connection, resources: &mut CoreResources, age: u64) {
     let before = conn.queue.backlog_bytes();
-    if !resources.process.is_backlog_far_over() && conn.queue.detach(resources.output.blocks(), age) > 0 {
-        resources.count_backlog(conn, before);
+    if !resources.process.is_backlog_far_over_limit() && conn.queue.move_to_backlog(resources.output.blocks(), age) > 0
+    {
+        resources.update_backlog_totals(conn, before);
     }
 }

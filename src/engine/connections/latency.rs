@@ -32,7 +32,7 @@ impl FlushLatency {
     }
 
     /// Adds the waits of the consumers written in this iteration to `times`.
-    pub(super) fn end_turn(&mut self, now: Duration, times: &Histogram) {
+    pub(super) fn end_iteration(&mut self, now: Duration, times: &Histogram) {
         while self.written > 0 {
             let Some((since, consumers)) = self.waiting.front_mut() else { break };
             let these = self.written.min(*consumers);
@@ -60,11 +60,11 @@ mod tests {
         // 300 join at 0 ms and 50 more at 10 ms. 200 are written by 9 ms, and the others by 19 ms.
         waits.begin_flush(ms(0), 300);
         waits.end_flush(200);
-        waits.end_turn(ms(9), times);
+        waits.end_iteration(ms(9), times);
         waits.begin_flush(ms(10), 150);
         waits.end_flush(150);
-        waits.end_turn(ms(19), times);
-        waits.end_turn(ms(90), times);
+        waits.end_iteration(ms(19), times);
+        waits.end_iteration(ms(90), times);
         let text = metrics.exposition(Format::Text);
         for (end, count) in [("0.005", 0), ("0.01", 250), ("0.02", 350)] {
             let line = format!("aep_relay_delivery_seconds_bucket{{le=\"{end}\"}} {count}\n");

@@ -16,7 +16,7 @@ use crate::base::excerpt::excerpt;
 use crate::base::time::{Now, whole_ms};
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
-use crate::engine::service::{ConnId, ConnName, CoreId, CutConnection, Ending, Response, Who};
+use crate::engine::service::{ClientIdentity, ConnId, ConnName, CoreId, DisconnectRecord, Ending, Response};
 use crate::engine::socket::Socket;
 use crate::wire::http1::RequestHead;
 use crate::wire::json;
@@ -29,7 +29,7 @@ const LOG_TARGET: &str = "aep_relay::engine::connections::trails";
 #[derive(Debug)]
 pub(in crate::engine) struct ConnectionLog {
     by_slot: Vec<Option<Box<ConnectionRecord>>>,
-    cuts: VecDeque<CutConnection>,
+    cuts: VecDeque<DisconnectRecord>,
     is_watched: bool,
 }
 
@@ -55,7 +55,7 @@ impl ConnectionLog {
     }
 
     /// Starts recording a new connection, if details are wanted.
-    pub(in crate::engine) fn begin(&mut self, id: ConnId, socket: &Socket, now: Now) {
+    pub(in crate::engine) fn start_record(&mut self, id: ConnId, socket: &Socket, now: Now) {
         if self.is_watched || enabled!(target: LOG_TARGET, Level::DEBUG) {
             let record = ConnectionRecord { peer: socket.peer(), opened: now, ..ConnectionRecord::default() };
             self.put(id, Some(Box::new(record)));
@@ -90,7 +90,7 @@ impl ConnectionLog {
         enabled!(target: LOG_TARGET, Level::DEBUG) && self.get_mut(id).is_some()
     }
 
-    pub(in crate::engine) fn note_request(&mut self, id: ConnId, head: &RequestHead<'_>) {
+    pub(in crate::engine) fn record_request(&mut self, id: ConnId, head: &RequestHead<'_>) {
         let Some(details) = self.get_mut(id) else { return };
         let path = Target::parse(head.target).path;
         // A publisher repeats its request line, which then costs no allocation.
@@ -99,36 +99,36 @@ impl ConnectionLog {
         }
     }
 
-    pub(super) fn note_close(&mut self, id: ConnId, reason: &str) {
+    pub(super) fn record_close_reason(&mut self, id: ConnId, reason: &str) {
         if let Some(details) = self.get_mut(id) {
             details.close = excerpt(reason);
         }
     }
 
     #[inline]
-    pub(in crate::engine) fn note_read(&mut self, id: ConnId, bytes: usize) {
+    pub(in crate::engine) fn record_bytes_read(&mut self, id: ConnId, bytes: usize) {
         if !self.by_slot.is_empty() {
-            self.count(id, bytes, 0);
+            self.add_byte_counts(id, bytes, 0);
         }
     }
 
     #[inline]
-    pub(super) fn note_written(&mut self, id: ConnId, bytes: usize) {
+    pub(super) fn record_bytes_written(&mut self, id: ConnId, bytes: usize) {
         if !self.by_slot.is_empty() {
-            self.count(id, 0, bytes);
+            self.add_byte_counts(id, 0, bytes);
         }
     }
 
     /// Kept out of line, so that unrecorded reads and writes cost only one comparison.
     #[cold]
-    fn count(&mut self, id: ConnId, bytes_in: usize, bytes_out: usize) {
+    fn add_byte_counts(&mut self, id: ConnId, bytes_in: usize, bytes_out: usize) {
         if let Some(details) = self.get_mut(id) {
             details.bytes_in += bytes_in as u64;
             details.bytes_out += bytes_out as u64;
         }
     }
 
-    pub(super) fn log_refusal(&mut self, core: CoreId, id: ConnId, response: &Response) {
+    pub(super) fn log_error_response(&mut self, core: CoreId, id: ConnId, response: &Response) {
         if let Some(details) = self.get_mut(id) {
             debug!(
                 target: LOG_TARGET,
@@ -136,14 +136,21 @@ impl ConnectionLog {
                 peer = details.peer.map(display),
                 request = details.request.as_str(),
                 status = response.status,
-                code = code_of(&response.body).as_deref(),
+                code = extract_error_code(&response.body).as_deref(),
                 "request refused"
             );
         }
     }
 
     /// Logs a closed connection and drops its details.
-    pub(in crate::engine) fn end(&mut self, core: CoreId, id: ConnId, conn: &Connection, ending: Ending, who: &Who) {
+    pub(in crate::engine) fn log_closed(
+        &mut self,
+        core: CoreId,
+        id: ConnId,
+        conn: &Connection,
+        ending: Ending,
+        who: &ClientIdentity,
+    ) {
         let Some(details) = self.take(id) else { return };
         debug!(
             target: LOG_TARGET,
@@ -162,14 +169,20 @@ impl ConnectionLog {
 
     /// Captures the state of a connection that is about to be disconnected, if it will be logged or listed. The
     /// client's identity is added later in the iteration.
-    pub(super) fn cut(&self, id: ConnId, conn: &Connection, ending: Ending, clock: &Clock) -> Option<CutConnection> {
+    pub(super) fn disconnect_record(
+        &self,
+        id: ConnId,
+        conn: &Connection,
+        ending: Ending,
+        clock: &Clock,
+    ) -> Option<DisconnectRecord> {
         let since = |then: Now| Duration::from_millis(clock.now().0.saturating_sub(then.0));
-        (self.is_watched || enabled!(target: LOG_TARGET, Level::INFO)).then(|| CutConnection {
+        (self.is_watched || enabled!(target: LOG_TARGET, Level::INFO)).then(|| DisconnectRecord {
             conn: id,
             at: clock.time_of_day(),
             peer: conn.socket.peer(),
             kind: conn.kind(),
-            who: Who::default(),
+            who: ClientIdentity::default(),
             ending,
             queued_bytes: conn.queue.bytes(),
             lag: since(conn.behind_since),
@@ -178,7 +191,7 @@ impl ConnectionLog {
     }
 
     /// Logs a disconnect, and keeps it for the admin API.
-    pub(in crate::engine) fn log_cut(&mut self, core: CoreId, cut: CutConnection) {
+    pub(in crate::engine) fn log_disconnect(&mut self, core: CoreId, cut: DisconnectRecord) {
         info!(
             target: LOG_TARGET,
             conn = %ConnName(core, cut.conn),
@@ -201,7 +214,7 @@ impl ConnectionLog {
     }
 
     /// Returns the recent disconnects, oldest first.
-    pub(super) const fn cuts(&self) -> &VecDeque<CutConnection> {
+    pub(super) const fn recent_disconnects(&self) -> &VecDeque<DisconnectRecord> {
         &self.cuts
     }
 }
@@ -211,7 +224,7 @@ fn non_empty(text: &str) -> Option<&str> {
 }
 
 /// Extracts the code from an error body: `{"error":"…"}` or `{"error":{"code":"…"}}`.
-fn code_of(body: &[u8]) -> Option<String> {
+fn extract_error_code(body: &[u8]) -> Option<String> {
     let document = json::scan(body).ok()?;
     let error = document.root.member("error")?;
     let code = error.string().or_else(|| error.member("code")?.string())?;
@@ -224,7 +237,7 @@ mod tests {
 
     #[test]
     fn only_the_code_of_an_error_body_is_logged() {
-        let code = |body: &str| code_of(body.as_bytes());
+        let code = |body: &str| extract_error_code(body.as_bytes());
         assert_eq!(code(r#"{"error":"invalid-event","detail":"time: required","line":1}"#).unwrap(), "invalid-event");
         assert_eq!(code(r#"{"error":{"code":"busy","message":"m"}}"#).unwrap(), "busy");
         for other in ["", "{}", r#"{"error":7}"#, "text"] {

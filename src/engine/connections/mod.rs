@@ -6,24 +6,24 @@
 //!
 //! Invariant: code that changes what a connection waits for or has to write also updates its lists and its timer.
 
+pub(super) mod backpressure;
 mod close;
-mod delay;
 pub(super) mod flush;
 mod latency;
-mod lists;
 pub(super) mod log;
-mod moving;
-pub(super) mod opening;
+mod migration;
 pub(super) mod outbox;
 pub(super) mod output;
-pub(super) mod pacing;
+pub(super) mod publish_ordering;
 mod push;
-mod receiving;
+mod receive_budget;
 pub(super) mod resources;
 pub(super) mod responses;
 pub(super) mod socket_budget;
 mod socket_scan;
-pub(super) mod spare;
+pub(super) mod spare_buffers;
+mod work_lists;
+mod write_delay;
 
 use std::ops::{Deref, DerefMut};
 
@@ -32,11 +32,11 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::blocks::Blocks;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
-use crate::engine::connections::delay::HeldWrites;
 use crate::engine::connections::latency::FlushLatency;
-use crate::engine::connections::lists::WorkLists;
 use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
 use crate::engine::connections::socket_scan::SocketScan;
+use crate::engine::connections::work_lists::WorkLists;
+use crate::engine::connections::write_delay::HeldWrites;
 use crate::engine::service::ConnId;
 use crate::engine::service::audience::Audience;
 use crate::engine::write_queue::WriteQueue;
@@ -79,7 +79,7 @@ impl Connections {
         let mut conn = self.all.remove(id)?;
         resources.opening.unread -= usize::from(!conn.flags.known);
         // `close_notify` shows the peer that no data was truncated.
-        if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted()) {
+        if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encoded_bytes()) {
             tls.close();
         }
         if let MoveState::Requested(key) | MoveState::Moved(key) = conn.move_state {
@@ -88,11 +88,11 @@ impl Connections {
         leave_shared_stream(resources, &mut conn);
         let backlog = conn.queue.backlog_bytes();
         conn.queue.clear(resources.output.blocks());
-        resources.count_backlog(&conn, backlog);
-        resources.count_receiving(&mut conn, 0, false);
+        resources.update_backlog_totals(&conn, backlog);
+        resources.set_receive_usage(&mut conn, 0, false);
         conn.receive_buffer.release(&resources.process.receive_buffers);
         self.retire_socket(&mut conn, resources);
-        resources.process.release_priority(resources.global_id(id), resources.clock.now());
+        resources.process.release_upload_priority(resources.global_id(id), resources.clock.now());
         Some(conn)
     }
 
@@ -116,29 +116,32 @@ impl Connections {
     }
 
     /// Returns the number of slots, including unused ones.
-    pub(in crate::engine) const fn slots(&self) -> u32 {
-        self.all.slots()
+    pub(in crate::engine) const fn slot_count(&self) -> u32 {
+        self.all.slot_count()
     }
 
-    pub(in crate::engine) fn in_slot(&self, slot: u32) -> Option<ConnId> {
-        self.all.in_slot(slot)
+    pub(in crate::engine) fn id_in_slot(&self, slot: u32) -> Option<ConnId> {
+        self.all.key_in_slot(slot)
     }
 
     pub(in crate::engine) const fn len(&self) -> usize {
         self.all.len()
     }
 
-    pub(in crate::engine) const fn lists(&self) -> &WorkLists {
+    pub(in crate::engine) const fn work_lists(&self) -> &WorkLists {
         &self.lists
     }
 
-    pub(in crate::engine) const fn lists_mut(&mut self) -> &mut WorkLists {
+    pub(in crate::engine) const fn work_lists_mut(&mut self) -> &mut WorkLists {
         &mut self.lists
     }
 
     /// Returns the backlog that is the first to give up when memory runs out.
     pub(in crate::engine) fn costliest_backlog(&self, now: Now) -> Option<BacklogCost> {
-        let backlogs = self.lists.behind().filter_map(|id| Some(BacklogCost::of(*id, self.get(*id)?, now)));
+        let backlogs = self
+            .lists
+            .backlog_candidates()
+            .filter_map(|id| Some(BacklogCost::for_connection(*id, self.get(*id)?, now)));
         backlogs.max_by_key(|backlog| backlog.cost).filter(|backlog| backlog.bytes > 0)
     }
 }
@@ -154,7 +157,7 @@ pub(in crate::engine) struct BacklogCost {
 }
 
 impl BacklogCost {
-    fn of(id: ConnId, conn: &Connection, now: Now) -> Self {
+    fn for_connection(id: ConnId, conn: &Connection, now: Now) -> Self {
         let bytes = conn.queue.backlog_bytes();
         let stalled_seconds = now.0.saturating_sub(conn.progress_at.0) / 1000;
         Self { conn: id, bytes, cost: (bytes as u64).saturating_mul(1 + stalled_seconds) }
@@ -178,11 +181,11 @@ impl DerefMut for ConnectionMut<'_> {
 impl ConnectionMut<'_> {
     pub(in crate::engine) fn set_deadline(&mut self, deadline: Deadline) {
         self.conn.timers.set_deadline(deadline);
-        self.arm();
+        self.arm_timer();
     }
 
     /// Adds a timer wheel entry for the next deadline, if one is needed.
-    pub(in crate::engine) fn arm(&mut self) {
+    pub(in crate::engine) fn arm_timer(&mut self) {
         if let Some(at) = self.conn.timers.arm() {
             self.resources.wheel.insert(at, self.id);
         }
@@ -194,19 +197,19 @@ impl ConnectionMut<'_> {
     }
 
     /// Records that a WebSocket's peer is alive.
-    pub(in crate::engine) fn note_peer_activity(&mut self) {
+    pub(in crate::engine) fn record_peer_activity(&mut self) {
         if let ProtocolState::WebSocket(protocol) = &mut self.conn.protocol
             && protocol.on_activity(self.resources.clock.now())
         {
-            self.raise_alarm();
+            self.trigger_service_timer();
         }
     }
 
     /// Makes the service's timer for this connection fire as soon as possible.
     #[cold]
-    pub(in crate::engine) fn raise_alarm(&mut self) {
+    pub(in crate::engine) fn trigger_service_timer(&mut self) {
         self.conn.timers.set_alarm(Deadline(self.resources.clock.now().0));
-        self.arm();
+        self.arm_timer();
     }
 
     /// Handles a writable readiness event.
@@ -214,7 +217,7 @@ impl ConnectionMut<'_> {
         let was_full = !std::mem::replace(&mut self.conn.flags.writable, true);
         if was_full {
             // New space in a full socket shows that the peer has acknowledged data.
-            self.note_peer_activity();
+            self.record_peer_activity();
         }
         // Almost every readiness event also reports the socket as writable. That alone must not end the write delay.
         if !self.conn.queue.is_empty() && (was_full || self.conn.delayed_bytes == 0) {
@@ -223,8 +226,11 @@ impl ConnectionMut<'_> {
     }
 
     /// Queues the bytes that `encode` writes, regardless of the close phase and the queue limit.
-    pub(in crate::engine) fn queue<R>(&mut self, encode: impl FnOnce(&mut Connection, &mut Vec<u8>) -> R) -> R {
-        let (result, run) = self.resources.output.encode(|out| encode(self.conn, out));
+    pub(in crate::engine) fn queue_unchecked<R>(
+        &mut self,
+        encode: impl FnOnce(&mut Connection, &mut Vec<u8>) -> R,
+    ) -> R {
+        let (result, run) = self.resources.output.encode_private_run(|out| encode(self.conn, out));
         if let Some(run) = run {
             self.enqueue(|queue, blocks| {
                 let queued = queue.push(blocks, run, 0);
@@ -236,7 +242,7 @@ impl ConnectionMut<'_> {
 
     /// Queues an HTTP head and any content that `encode` writes with it.
     fn queue_head(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
-        if let ((), Some(run)) = self.resources.output.encode(encode) {
+        if let ((), Some(run)) = self.resources.output.encode_private_run(encode) {
             self.enqueue(|queue, blocks| queue.push_head(blocks, run));
         }
     }

@@ -3,7 +3,7 @@
 //! A call does nothing if its connection is closed or of the wrong kind. `push.rs`, `responses.rs` and `close.rs` do
 //! the work.
 
-mod survey;
+mod connection_stats;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -12,17 +12,17 @@ use std::time::{Duration, SystemTime};
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::timers::NEVER;
-use crate::engine::connections::pacing;
+use crate::engine::connections::backpressure;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
 use crate::engine::service::audience::Audience;
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed, Response, Run,
-    SendLane, Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
+    SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
-use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, Room};
+use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, QueueShare};
 use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::response::encode_interim_continue;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
@@ -44,27 +44,27 @@ impl<M: Mail> Context<M> {
 }
 
 /// Sends the batched messages, resets the capacity checks and frees unreferenced delivery blocks.
-pub(in crate::engine) fn end_turn<M: Mail>(context: &mut Context<M>) {
+pub(in crate::engine) fn end_iteration<M: Mail>(context: &mut Context<M>) {
     let Context { resources, mailbox, asked, .. } = context;
     mailbox.dispatch();
     asked.take();
     let blocks = resources.output.blocks();
-    blocks.end_turn();
+    blocks.end_iteration();
     resources.metrics.delivery_block_bytes.set(blocks.bytes_in_use() as u64);
     resources.metrics.mailbox_bytes.set(mailbox.bytes() as u64);
 }
 
 /// Returns the connection if it accepts pushes.
 fn find_open<M: Mail>(context: &mut Context<M>, id: ConnId) -> Option<ConnectionMut<'_>> {
-    context.connections.find(id, &mut context.resources).filter(|conn| conn.takes_pushes())
+    context.connections.find(id, &mut context.resources).filter(|conn| conn.accepts_pushes())
 }
 
 /// Queues a message for a core. Debug builds check the rules of the lane.
 #[inline]
-fn send<M: Mail>(context: &mut Context<M>, to: CoreId, lane: SendLane, mail: M) {
+fn queue_mail<M: Mail>(context: &mut Context<M>, to: CoreId, lane: SendLane, mail: M) {
     match lane {
         SendLane::Ingest => {
-            let asked = context.asked.get()[mail.group().index()] & bit(to) != 0;
+            let asked = context.asked.get()[mail.group().index()] & core_bit(to) != 0;
             debug_assert!(asked, "client input was sent without a check for capacity");
             debug_assert!(!context.mailbox.has_ended_ingest(), "only replies may be sent after the end of a lane");
             context.mailbox.send_ingest(to, mail);
@@ -117,7 +117,7 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn respond_with(&mut self, id: ConnId, response: &Response) {
         if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
-            conn.answer(response, Ending::Complete);
+            conn.respond(response, Ending::Complete);
         }
     }
 
@@ -129,12 +129,12 @@ impl<M: Mail> Outbox for Context<M> {
         let conn = self.connections.find(id, &mut self.resources);
         let Some(mut conn) = conn.filter(|conn| conn.flags.peer_ended) else { return };
         if conn.socket.has_failed() {
-            conn.end(Ending::Peer);
+            conn.close_immediately(Ending::Peer);
         } else if let ProtocolState::Http(http) = &mut conn.protocol
-            && http.begin_probe()
+            && http.try_begin_interim_response()
         {
             // A FIN may be only a half-close. A client that has left answers this write with a reset.
-            conn.queue(|_, out| encode_interim_continue(out));
+            conn.queue_unchecked(|_, out| encode_interim_continue(out));
         }
     }
 
@@ -153,7 +153,7 @@ impl<M: Mail> Outbox for Context<M> {
     fn set_heartbeat(&mut self, id: ConnId, interval: Duration) {
         let Some(mut conn) = find_open(self, id) else { return };
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
-            protocol.set_interval(interval);
+            protocol.set_heartbeat_interval(interval);
             let deadline = protocol.deadline();
             conn.set_deadline(deadline);
         }
@@ -167,7 +167,7 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn complete_event_stream(&mut self, id: ConnId, last: &[u8]) {
         if let Some(mut conn) = find_open(self, id) {
-            conn.complete_event_stream(last);
+            conn.end_event_stream_when_read(last);
         }
     }
 
@@ -185,7 +185,7 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn cut(&mut self, id: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
         if let Some(mut conn) = find_open(self, id) {
-            conn.cut(last, close, ending);
+            conn.disconnect(last, close, ending);
         }
     }
 
@@ -209,9 +209,9 @@ impl<M: Mail> Outbox for Context<M> {
     fn probe_peer(&mut self, id: ConnId) {
         let now = self.resources.clock.now();
         let Some(mut conn) = find_open(self, id) else { return };
-        conn.queue(|conn, out| {
+        conn.queue_unchecked(|conn, out| {
             if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
-                protocol.probe(now, out);
+                protocol.send_probe_ping(now, out);
             }
         });
         let due = now.after(PROBE_TIME).min(conn.timers.deadline());
@@ -247,11 +247,11 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run {
-        let (bytes_max, write) = framed(text);
+        let (bytes_max, write) = text_frame_writer(text);
         self.resources.output.blocks().write_with(lane, bytes_max, write)
     }
 
-    fn push_run(&mut self, conn: ConnId, run: Run, room: Room, mark: u64) -> Pushed {
+    fn push_run(&mut self, conn: ConnId, run: Run, room: QueueShare, mark: u64) -> Pushed {
         if self.resources.delays_writes {
             return self.connections.push_delayed(&mut self.resources, conn, run, room, mark);
         }
@@ -259,7 +259,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn set_audience(&mut self, consumers: usize) {
-        self.connections.audience = Audience::of(consumers);
+        self.connections.audience = Audience::for_consumer_count(consumers);
     }
 
     fn mark_urgent(&mut self, run: Run) {
@@ -273,28 +273,28 @@ impl<M: Mail> Outbox for Context<M> {
             if let Some(ConnectionMut { conn, resources, .. }) = find_open(self, id)
                 && let Some(state) = &mut conn.compression
             {
-                resources.compression.compressors.join(key, state);
+                resources.compression.compressors.join_stream(key, state);
             }
         }
         if let Some(key) = *key {
-            self.resources.compression.compressors.set_end(key, end);
+            self.resources.compression.compressors.set_stream_end(key, end);
         }
     }
 
     fn push(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
-        self.connections.push_private(&mut self.resources, conn, unframed(bytes), Some(Room::Whole), mark)
+        self.connections.push_private(&mut self.resources, conn, raw_bytes_writer(bytes), Some(QueueShare::Whole), mark)
     }
 
     fn push_text(&mut self, conn: ConnId, text: &[u8], mark: u64) -> Pushed {
-        self.connections.push_private(&mut self.resources, conn, framed(text), Some(Room::Whole), mark)
+        self.connections.push_private(&mut self.resources, conn, text_frame_writer(text), Some(QueueShare::Whole), mark)
     }
 
     fn push_ahead(&mut self, conn: ConnId, bytes: &[u8]) -> Pushed {
-        self.connections.push_ahead(&mut self.resources, conn, bytes)
+        self.connections.push_with_priority(&mut self.resources, conn, bytes)
     }
 
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
-        self.connections.push_private(&mut self.resources, conn, unframed(bytes), None, mark)
+        self.connections.push_private(&mut self.resources, conn, raw_bytes_writer(bytes), None, mark)
     }
 
     fn queued_bytes(&self, conn: ConnId) -> usize {
@@ -303,7 +303,7 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn unsent(&self, conn: ConnId, visit: &mut dyn FnMut(Unsent)) {
         if let Some(conn) = self.connections.get(conn) {
-            conn.queue.unsent(visit);
+            conn.queue.for_each_unsent(visit);
         }
     }
 
@@ -319,7 +319,7 @@ impl<M: Mail> Outbox for Context<M> {
         if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
             conn.flags.resumed = true;
             if std::mem::take(&mut conn.flags.parked) {
-                conn.count_receiving();
+                conn.update_receive_usage();
             }
             conn.schedule_input();
         }
@@ -331,10 +331,10 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn arm(&mut self, id: ConnId, at: Deadline) {
         if let Some(mut conn) = self.connections.find(id, &mut self.resources)
-            && conn.close_state.ending().is_none()
+            && conn.close_state.reason().is_none()
         {
             conn.timers.set_alarm(at);
-            conn.arm();
+            conn.arm_timer();
         }
     }
 
@@ -344,16 +344,16 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
-    fn tell_undone(&mut self, group: Group, undone: Undone) {
-        self.mailbox.tell_undone(group, undone);
+    fn tell_undone(&mut self, group: Group, undone: UnprocessedBytes) {
+        self.mailbox.set_unprocessed_bytes(group, undone);
     }
 
     fn admitted(&mut self, group: Group, bytes: usize) {
-        self.resources.process.pace(group).count_admitted(bytes, self.resources.clock.now());
+        self.resources.process.group_backpressure(group).charge_rate_limit(bytes, self.resources.clock.now());
     }
 
     fn admits(&self, group: Group) -> Admits {
-        pacing::admits(&self.resources, &self.mailbox, group)
+        backpressure::group_admission(&self.resources, &self.mailbox, group)
     }
 }
 
@@ -367,46 +367,46 @@ impl<M: Mail> Post<M> for Context<M> {
     }
 
     fn mail_ingest(&mut self, to: CoreId, mail: M) {
-        send(self, to, SendLane::Ingest, mail);
+        queue_mail(self, to, SendLane::Ingest, mail);
     }
 
     fn mail_fanout(&mut self, to: CoreId, mail: M) {
-        send(self, to, SendLane::Fanout, mail);
+        queue_mail(self, to, SendLane::Fanout, mail);
     }
 
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M) {
-        send(self, to, SendLane::IngestReserved, mail);
+        queue_mail(self, to, SendLane::IngestReserved, mail);
     }
 
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M) {
-        send(self, to, SendLane::FanoutReserved, mail);
+        queue_mail(self, to, SendLane::FanoutReserved, mail);
     }
 
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
         let mut asked = self.asked.get();
-        asked[group.index()] |= bit(to);
+        asked[group.index()] |= core_bit(to);
         self.asked.set(asked);
-        pacing::ingest_room(&self.mailbox, to, group)
+        backpressure::ingest_admission(&self.mailbox, to, group)
     }
 
     fn least_ingest_room(&self, group: Group) -> Admits {
         let mut asked = self.asked.get();
         asked[group.index()] = u64::MAX;
         self.asked.set(asked);
-        pacing::least_ingest_room(&self.mailbox, group)
+        backpressure::strictest_ingest_admission(&self.mailbox, group)
     }
 }
 
 /// Returns the length of `bytes`, and a function that writes them unchanged.
-fn unframed(bytes: &[u8]) -> (usize, impl FnOnce(&mut Vec<u8>)) {
+fn raw_bytes_writer(bytes: &[u8]) -> (usize, impl FnOnce(&mut Vec<u8>)) {
     (bytes.len(), |out| out.extend_from_slice(bytes))
 }
 
 /// Returns an upper limit on the length of `text` as a WebSocket frame, and a function that writes the frame.
-fn framed(text: &[u8]) -> (usize, impl FnOnce(&mut Vec<u8>)) {
+fn text_frame_writer(text: &[u8]) -> (usize, impl FnOnce(&mut Vec<u8>)) {
     (HEAD_BYTES_MAX + text.len(), |out| encode_text(out, text))
 }
 
-const fn bit(core: CoreId) -> u64 {
+const fn core_bit(core: CoreId) -> u64 {
     1 << (core.0 % 64)
 }

@@ -55,7 +55,7 @@ impl Output {
     }
 
     /// Stores what `encode` writes, for a single connection. The run is `None` if nothing was written.
-    pub(super) fn encode<R>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> R) -> (R, Option<Run>) {
+    pub(super) fn encode_private_run<R>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> R) -> (R, Option<Run>) {
         let result = encode(&mut self.scratch);
         let run = (!self.scratch.is_empty()).then(|| self.blocks.write_private(&self.scratch));
         self.scratch.clear();
@@ -65,7 +65,7 @@ impl Output {
 
     /// Sends what `encode` writes directly to a new socket. Returns the bytes written, and whether the write was
     /// complete.
-    pub(super) fn write_at_once(&mut self, socket: &mut Socket, encode: impl FnOnce(&mut Vec<u8>)) -> (usize, bool) {
+    pub(super) fn write_directly(&mut self, socket: &mut Socket, encode: impl FnOnce(&mut Vec<u8>)) -> (usize, bool) {
         encode(&mut self.scratch);
         let taken = socket.write(&self.scratch).unwrap_or(0);
         let all = taken == self.scratch.len();
@@ -94,7 +94,7 @@ impl Output {
         if socket.tls().is_some() {
             return self.tls.write(socket, queue, &mut self.blocks, bytes_max);
         }
-        let bytes = queue.contiguous(&self.blocks, bytes_max.min(SCRATCH_BYTES_KEPT), &mut self.gathered);
+        let bytes = queue.contiguous_prefix(&self.blocks, bytes_max.min(SCRATCH_BYTES_KEPT), &mut self.gathered);
         let (taken, offered) = (socket.write(bytes)?, bytes.len());
         queue.advance(&mut self.blocks, taken);
         Ok((taken, offered))
@@ -105,7 +105,7 @@ impl Output {
         let mut parts = queue.parts(&self.blocks);
         let Some(first) = parts.next() else { return Ok((0, 0)) };
         let Some(second) = parts.next() else { return Ok((socket.write(first)?, first.len())) };
-        gather([first, second].into_iter().chain(parts), &mut self.gathered, |slices, offered| {
+        with_io_slices([first, second].into_iter().chain(parts), &mut self.gathered, |slices, offered| {
             let taken = match slices {
                 [only] => socket.write(only)?,
                 several => socket.write_vectored(several)?,
@@ -127,7 +127,7 @@ enum IoPart<'a> {
 }
 
 /// Builds the iovecs for one call, and passes them to `write` with their total length. Joins adjacent small parts.
-fn gather<'a, R>(
+fn with_io_slices<'a, R>(
     parts: impl Iterator<Item = &'a [u8]>,
     gathered: &mut Vec<u8>,
     write: impl FnOnce(&[IoSlice<'_>], usize) -> R,
@@ -173,9 +173,9 @@ fn gather<'a, R>(
 mod tests {
     use super::*;
 
-    fn arranged(parts: &[&[u8]]) -> (Vec<usize>, Vec<u8>, usize) {
+    fn gather_parts(parts: &[&[u8]]) -> (Vec<usize>, Vec<u8>, usize) {
         let mut gathered = Vec::new();
-        gather(parts.iter().copied(), &mut gathered, |slices, offered| {
+        with_io_slices(parts.iter().copied(), &mut gathered, |slices, offered| {
             (
                 slices.iter().map(|slice| slice.len()).collect(),
                 slices.iter().flat_map(|s| s.to_vec()).collect(),
@@ -185,21 +185,21 @@ mod tests {
     }
 
     #[test]
-    fn small_neighbours_are_copied_together() {
+    fn adjacent_small_parts_are_copied_into_one_slice() {
         let large = vec![b'L'; COPY_BYTES_MAX];
-        let (lens, bytes, offered) = arranged(&[b"a", b"bc", &large, b"d", b"e", &large, &large]);
+        let (lens, bytes, offered) = gather_parts(&[b"a", b"bc", &large, b"d", b"e", &large, &large]);
         assert_eq!(lens, [3, COPY_BYTES_MAX, 2, COPY_BYTES_MAX, COPY_BYTES_MAX]);
         assert_eq!(bytes, [b"abc".as_slice(), &large, b"de", &large, &large].concat());
         assert_eq!(offered, bytes.len());
     }
 
     #[test]
-    fn one_call_takes_a_bounded_number_of_parts() {
+    fn one_write_call_takes_a_limited_number_of_parts() {
         let large = vec![b'L'; COPY_BYTES_MAX];
-        let (lens, bytes, offered) = arranged(&vec![large.as_slice(); PARTS_MAX + 1]);
+        let (lens, bytes, offered) = gather_parts(&vec![large.as_slice(); PARTS_MAX + 1]);
         assert_eq!(lens.len(), PARTS_MAX);
         assert_eq!((bytes.len(), offered), (PARTS_MAX * COPY_BYTES_MAX, PARTS_MAX * COPY_BYTES_MAX));
-        let (lens, _, offered) = arranged(&vec![b"small".as_slice(); 1000]);
+        let (lens, _, offered) = gather_parts(&vec![b"small".as_slice(); 1000]);
         assert_eq!((lens.as_slice(), offered), ([5000].as_slice(), 5000));
     }
 }

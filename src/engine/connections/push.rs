@@ -7,7 +7,7 @@ use crate::engine::connections::Connections;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::service::{ConnId, Pushed, Run};
 use crate::engine::write_queue::PRIORITY_MARK;
-use crate::limits::{Limits, Room};
+use crate::limits::{Limits, QueueShare};
 
 /// The queued bytes above which a priority message overtakes them. They take a second on a link of 1 Mbit/s.
 const OVERTAKEN_BYTES_MIN: usize = 128 << 10;
@@ -21,13 +21,13 @@ impl Connections {
         resources: &mut CoreResources,
         id: ConnId,
         run: Run,
-        room: Option<Room>,
+        room: Option<QueueShare>,
         mark: u64,
     ) -> Pushed {
-        let Some(conn) = self.all.get_mut(id).filter(|conn| conn.takes_pushes()) else {
-            return self.rejection(id);
+        let Some(conn) = self.all.get_mut(id).filter(|conn| conn.accepts_pushes()) else {
+            return self.push_rejection_reason(id);
         };
-        if is_full(conn, run.len as usize, room, &resources.limits) {
+        if would_exceed_queue_limit(conn, run.len as usize, room, &resources.limits) {
             return Pushed::Full;
         }
         let now = resources.clock.now();
@@ -42,8 +42,8 @@ impl Connections {
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
             protocol.on_pushed(now);
         }
-        if conn.queue.bytes() > resources.limits.heavy_bytes() {
-            self.lists.note_heavy(id, conn);
+        if conn.queue.bytes() > resources.limits.large_queue_bytes() {
+            self.lists.add_with_large_queue(id, conn);
         }
         self.lists.schedule_flush(id, conn);
         Pushed::Queued
@@ -56,13 +56,13 @@ impl Connections {
         resources: &mut CoreResources,
         id: ConnId,
         (bytes, write): (usize, impl FnOnce(&mut Vec<u8>)),
-        room: Option<Room>,
+        room: Option<QueueShare>,
         mark: u64,
     ) -> Pushed {
         // Checking first avoids storing bytes that would be rejected.
-        match self.get(id).filter(|conn| conn.takes_pushes()) {
-            None => self.rejection(id),
-            Some(conn) if is_full(conn, bytes, room, &resources.limits) => Pushed::Full,
+        match self.get(id).filter(|conn| conn.accepts_pushes()) {
+            None => self.push_rejection_reason(id),
+            Some(conn) if would_exceed_queue_limit(conn, bytes, room, &resources.limits) => Pushed::Full,
             Some(_) => {
                 let run = resources.output.blocks().write_private_with(bytes, write);
                 self.push(resources, id, run, None, mark)
@@ -71,27 +71,27 @@ impl Connections {
     }
 
     /// Queues a message that overtakes a long queue, but no earlier message that was queued this way.
-    pub(super) fn push_ahead(&mut self, resources: &mut CoreResources, id: ConnId, message: &[u8]) -> Pushed {
+    pub(super) fn push_with_priority(&mut self, resources: &mut CoreResources, id: ConnId, message: &[u8]) -> Pushed {
         let overtakes = |conn: &&mut Connection| {
-            conn.takes_pushes()
-                && conn.queue.bytes() - conn.queue.encrypted() > OVERTAKEN_BYTES_MIN
-                && conn.queue.head_left() == 0
-                && !is_full(conn, message.len(), Some(Room::Whole), &resources.limits)
+            conn.accepts_pushes()
+                && conn.queue.bytes() - conn.queue.encoded_bytes() > OVERTAKEN_BYTES_MIN
+                && conn.queue.unsent_head_bytes() == 0
+                && !would_exceed_queue_limit(conn, message.len(), Some(QueueShare::Whole), &resources.limits)
         };
         let Some(conn) = self.all.get_mut(id).filter(overtakes) else {
             let write = |out: &mut Vec<u8>| out.extend_from_slice(message);
-            return self.push_private(resources, id, (message.len(), write), Some(Room::Whole), PRIORITY_MARK);
+            return self.push_private(resources, id, (message.len(), write), Some(QueueShare::Whole), PRIORITY_MARK);
         };
         let backlog_before = conn.queue.backlog_bytes();
-        conn.queue.insert_ahead(resources.output.blocks(), message);
-        resources.count_backlog(conn, backlog_before);
+        conn.queue.insert_with_priority(resources.output.blocks(), message);
+        resources.update_backlog_totals(conn, backlog_before);
         self.lists.schedule_flush(id, conn);
         Pushed::Queued
     }
 
     /// Returns why a connection accepts no pushes.
     #[cold]
-    fn rejection(&self, id: ConnId) -> Pushed {
+    fn push_rejection_reason(&self, id: ConnId) -> Pushed {
         match self.get(id) {
             Some(conn) if conn.close_state.is_open() && matches!(conn.protocol, ProtocolState::Http(_)) => {
                 Pushed::NotOpen
@@ -103,11 +103,16 @@ impl Connections {
 
 /// Returns whether `bytes` more would exceed the queue's limit. Bytes that the write delay has held back do not count.
 #[inline]
-pub(super) fn is_full(conn: &Connection, bytes: usize, room: Option<Room>, limits: &Limits) -> bool {
+pub(super) fn would_exceed_queue_limit(
+    conn: &Connection,
+    bytes: usize,
+    room: Option<QueueShare>,
+    limits: &Limits,
+) -> bool {
     let queued = conn.queue.bytes();
     if queued == 0 {
         return false;
     }
     let queued = queued.saturating_sub(conn.delayed_bytes as usize);
-    queued > 0 && room.is_some_and(|room| queued + bytes > room.of(conn.queue_bytes_max(limits)))
+    queued > 0 && room.is_some_and(|room| queued + bytes > room.usable_bytes(conn.queue_bytes_max(limits)))
 }

@@ -9,14 +9,14 @@ use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
-use crate::engine::connection::http::ResponseTerms;
+use crate::engine::connection::http::ResponseMetadata;
 use crate::engine::connections::log::ConnectionLog;
-use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::output::{CompressedOutput, Output};
+use crate::engine::connections::publish_ordering::state::OpeningOrder;
 use crate::engine::connections::socket_budget::SocketBudget;
-use crate::engine::connections::spare::SpareBuffers;
-use crate::engine::process::{GlobalConnId, Process};
-use crate::engine::service::{ConnId, CoreId, CutConnection};
+use crate::engine::connections::spare_buffers::SpareBuffers;
+use crate::engine::process_state::{GlobalConnId, ProcessState};
+use crate::engine::service::{ConnId, CoreId, DisconnectRecord};
 use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, TIMER_TICK_MS};
 use crate::ops::metrics::{CoreMetrics, Endpoint, FeatureMetrics, RequestLabels, StatusClass};
@@ -26,7 +26,7 @@ use crate::wire::http1::response::Field;
 pub(in crate::engine) struct CoreResources {
     pub(in crate::engine) clock: Clock,
     pub(in crate::engine) core: CoreId,
-    pub(in crate::engine) process: Arc<Process>,
+    pub(in crate::engine) process: Arc<ProcessState>,
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
     /// The current limits. A reload replaces them.
     pub(in crate::engine) limits: Arc<Limits>,
@@ -46,42 +46,43 @@ pub(in crate::engine) struct CoreResources {
     pub(in crate::engine) hears_late: bool,
     pub(in crate::engine) log: ConnectionLog,
     /// Disconnected consumers that have not been logged yet.
-    pub(in crate::engine) cuts: Vec<CutConnection>,
+    pub(in crate::engine) cuts: Vec<DisconnectRecord>,
     pub(in crate::engine) next_wakeup: NextWakeup,
 }
 
 impl CoreResources {
     pub(super) const fn global_id(&self, id: ConnId) -> GlobalConnId {
-        GlobalConnId::of(self.core, id)
+        GlobalConnId::new(self.core, id)
     }
 
     /// Sets a connection's share of the receive budget to `now` bytes, and records whether it `borrows` beyond the
     /// budget.
-    pub(super) fn count_receiving(&self, conn: &mut Connection, now: usize, borrows: bool) {
+    pub(super) fn set_receive_usage(&self, conn: &mut Connection, now: usize, borrows: bool) {
         let before = std::mem::replace(&mut conn.receiving_bytes, now);
         if before != now {
-            self.process.count_receiving(before, now);
+            self.process.update_receive_usage(before, now);
             self.metrics.receiving_bytes.raise(now.saturating_sub(before) as u64);
             self.metrics.receiving_bytes.lower(before.saturating_sub(now) as u64);
         }
         let borrowed = std::mem::replace(&mut conn.flags.borrows, borrows);
-        self.process.count_borrower(borrowed, borrows);
+        self.process.update_over_budget_count(borrowed, borrows);
     }
 
     /// Updates the backlog totals for a connection whose backlog had `before` bytes.
     #[inline]
-    pub(super) fn count_backlog(&self, conn: &Connection, before: usize) {
+    pub(super) fn update_backlog_totals(&self, conn: &Connection, before: usize) {
         let now = conn.queue.backlog_bytes();
         if before != now {
-            self.process.count_backlog(conn.group(), before, now);
+            self.process.update_backlog_totals(conn.group(), before, now);
             self.metrics.backlog_bytes.raise(now.saturating_sub(before) as u64);
             self.metrics.backlog_bytes.lower(before.saturating_sub(now) as u64);
         }
     }
 
     /// Counts a response, and returns its CORS headers.
-    pub(super) fn count_answer<'a>(&self, terms: Option<&'a ResponseTerms>, status: u16) -> &'a [Field] {
-        let (endpoint, status) = (terms.map_or(Endpoint::Other, |terms| terms.endpoint), StatusClass::of(status));
+    pub(super) fn record_response<'a>(&self, terms: Option<&'a ResponseMetadata>, status: u16) -> &'a [Field] {
+        let (endpoint, status) =
+            (terms.map_or(Endpoint::Other, |terms| terms.endpoint), StatusClass::from_status(status));
         match terms.and_then(|terms| terms.route) {
             Some(route) => self.feature_metrics.route_requests.increment((route, status)),
             None => self.metrics.requests.increment(RequestLabels { endpoint, status }),
@@ -93,8 +94,8 @@ impl CoreResources {
 /// Stops sharing a compressor with other consumers, if the connection does.
 pub(super) fn leave_shared_stream(resources: &mut CoreResources, conn: &mut Connection) {
     if let Some(state) = &mut conn.compression {
-        resources.compression.compressors.leave(state);
-        resources.feature_metrics.compressors.set(resources.compression.compressors.in_use() as u64);
+        resources.compression.compressors.leave_stream(state);
+        resources.feature_metrics.compressors.set(resources.compression.compressors.active_count() as u64);
     }
 }
 
@@ -104,7 +105,7 @@ pub(in crate::engine) struct NextWakeup(Cell<Option<Deadline>>);
 
 impl NextWakeup {
     /// Requests an iteration no later than `at`.
-    pub(in crate::engine) fn note(&self, at: Deadline) {
+    pub(in crate::engine) fn request_by(&self, at: Deadline) {
         self.0.set(Some(self.0.get().map_or(at, |before| before.min(at))));
     }
 

@@ -6,9 +6,9 @@ use std::borrow::Cow;
 
 use crate::engine::compression::CompressionState;
 use crate::engine::connection::event_stream::EventStream;
-use crate::engine::connection::http::ResponseTerms;
+use crate::engine::connection::http::ResponseMetadata;
 use crate::engine::connection::http::WaitingFor;
-use crate::engine::connection::timers::Stagger;
+use crate::engine::connection::timers::Jitter;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::ConnectionMut;
@@ -35,49 +35,49 @@ const COMPRESSED_BODY_BYTES_MIN: usize = 1 << 10;
 
 impl ConnectionMut<'_> {
     /// Responds to the pending request. `ending` is the recorded reason if the response closes the connection.
-    pub(in crate::engine) fn answer(&mut self, response: &Response, ending: Ending) {
-        let (draining, date) = (self.resources.draining, self.resources.clock.date());
+    pub(in crate::engine) fn respond(&mut self, response: &Response, ending: Ending) {
+        let (draining, date) = (self.resources.draining, self.resources.clock.http_date());
         // A proxy may abandon a refused upload and reuse the connection. The next client's request would then be
         // discarded as the rest of the body.
         let leaves_body = response.status >= 400
             && matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_body());
         let close = response.close || leaves_body || draining || self.conn.flags.is_above_limit;
         if response.status >= 400 {
-            self.resources.log.log_refusal(self.resources.core, self.id, response);
+            self.resources.log.log_error_response(self.resources.core, self.id, response);
         }
-        let read_at = if let ProtocolState::Http(protocol) = &self.conn.protocol { protocol.read_at() } else { None };
+        let read_at =
+            if let ProtocolState::Http(protocol) = &self.conn.protocol { protocol.body_completed_at() } else { None };
         let compresses = response.body.len() >= COMPRESSED_BODY_BYTES_MIN
             && response.status == 200
-            && offer(self.conn).gzip
+            && compression_offer(self.conn).gzip
             && response.fields.contains(&VARY);
-        let Some((mut to, terms)) = take_request(self.conn, close) else { return };
-        let fields = [self.resources.count_answer(terms.as_ref(), response.status), &response.fields];
+        let Some((mut to, terms)) = complete_request(self.conn, close) else { return };
+        let fields = [self.resources.record_response(terms.as_ref(), response.status), &response.fields];
         if compresses && !to.head {
             // The length is not known in advance, and HTTP/1.0 has no chunks.
             to.keep_alive &= to.version == Version::Http11;
             self.queue_gzip_head(to, fields, StreamFraming::UntilClose, b"");
-            self.queue(|_, out| out.extend_from_slice(&response.body));
-            self.queue_body_end(StreamFraming::of(to.version));
+            self.queue_unchecked(|_, out| out.extend_from_slice(&response.body));
+            self.queue_body_end(StreamFraming::for_version(to.version));
         } else {
-            self.queue(|_, out| encode_response(out, to, date, response.status, fields, &response.body));
+            self.queue_unchecked(|_, out| encode_response(out, to, date, response.status, fields, &response.body));
         }
         if let Some(terms) = terms {
-            self.resources.spare.put_fields(terms.fields);
+            self.resources.spare.put_headers(terms.fields);
         }
         if let Some(read_at) = read_at.filter(|_| response.status == ACCEPTED) {
-            self.resources.metrics.publish_seconds.observe(self.resources.clock.since(read_at));
+            self.resources.metrics.publish_seconds.observe(self.resources.clock.elapsed_since(read_at));
         }
         if to.keep_alive {
             self.await_request();
         } else {
-            self.finish(if draining { Ending::Drain } else { ending });
+            self.close_gracefully(if draining { Ending::Drain } else { ending });
         }
     }
 
     /// Starts the timeout for the next request, or for discarding the rest of the body.
     pub(in crate::engine) fn await_request(&mut self) {
-        let discarding =
-            matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.waiting() == WaitingFor::Discard);
+        let discarding = matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.waiting_for() == WaitingFor::Discard);
         let time = if discarding { DISCARD_TIME } else { self.resources.limits.keep_alive_time };
         self.set_deadline(self.resources.clock.now().after(time));
         self.schedule_input();
@@ -86,30 +86,30 @@ impl ConnectionMut<'_> {
     /// Responds with 101 and switches to WebSocket. A request with a body gets 400, because the body would be read as
     /// frames.
     pub(in crate::engine) fn upgrade(&mut self, upgrade: WebSocketUpgrade) {
-        let (now, date) = (self.resources.clock.now(), self.resources.clock.date());
+        let (now, date) = (self.resources.clock.now(), self.resources.clock.http_date());
         if matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_body()) {
             let refusal = Response { status: 400, fields: Vec::new(), body: (&b""[..]).into(), close: true };
-            return self.answer(&refusal, Ending::ProtocolError);
+            return self.respond(&refusal, Ending::ProtocolError);
         }
-        let offer = offer(self.conn);
-        let Some((_, terms)) = take_request(self.conn, true) else { return };
+        let offer = compression_offer(self.conn);
+        let Some((_, terms)) = complete_request(self.conn, true) else { return };
         // The device relay's frames carry secrets, so they are neither compressed nor delayed.
         let is_activity = terms.as_ref().is_some_and(|terms| terms.endpoint == Endpoint::Socket);
         let deflate = offer.deflate.filter(|_| is_activity);
-        let mut fields = Cow::Borrowed(self.resources.count_answer(terms.as_ref(), 101));
+        let mut fields = Cow::Borrowed(self.resources.record_response(terms.as_ref(), 101));
         if let Some(deflate) = deflate {
-            fields.to_mut().push(("sec-websocket-extensions", deflate.response().into()));
+            fields.to_mut().push(("sec-websocket-extensions", deflate.response_header_value().into()));
         }
         self.queue_head(|out| encode_switch_to_websocket(out, &upgrade.accept, date, &fields));
         let mut protocol = WebSocket::new(upgrade, now);
-        protocol.set_stagger(Stagger::of(self.id.slot));
+        protocol.set_ping_jitter(Jitter::for_slot(self.id.slot));
         if let Some(deflate) = deflate {
             protocol.accept_compressed();
             let coding = Coding::WebSocket { takeover: deflate.takeover };
             self.conn.compression = Some(CompressionState::new(coding, GzipChecksum::default()));
         }
         self.conn.flags.delays = is_activity;
-        let check_at = protocol.next_check(now);
+        let check_at = protocol.next_liveness_check(now);
         self.switch_protocol(ProtocolState::WebSocket(protocol));
         self.set_deadline(check_at);
         self.schedule_input();
@@ -117,9 +117,9 @@ impl ConnectionMut<'_> {
 
     /// Responds with an SSE stream. Further input is discarded.
     pub(super) fn open_event_stream(&mut self, open: &EventStreamOpen) {
-        let (now, date) = (self.resources.clock.now(), self.resources.clock.date());
-        let offer = offer(self.conn);
-        let Some((to, terms)) = take_request(self.conn, true) else { return };
+        let (now, date) = (self.resources.clock.now(), self.resources.clock.http_date());
+        let offer = compression_offer(self.conn);
+        let Some((to, terms)) = complete_request(self.conn, true) else { return };
         let endpoint = terms.as_ref().map(|terms| terms.endpoint);
         let may_compress = self.resources.core_settings.compression
             && matches!(endpoint, Some(Endpoint::Stream | Endpoint::SessionEvents));
@@ -127,8 +127,8 @@ impl ConnectionMut<'_> {
         if may_compress {
             own_fields.to_mut().push(VARY);
         }
-        let fields = [self.resources.count_answer(terms.as_ref(), 200), &own_fields];
-        let framing = StreamFraming::of(to.version);
+        let fields = [self.resources.record_response(terms.as_ref(), 200), &own_fields];
+        let framing = StreamFraming::for_version(to.version);
         if may_compress && offer.gzip {
             self.queue_gzip_head(to, fields, framing, open.first);
         } else {
@@ -147,7 +147,7 @@ impl ConnectionMut<'_> {
 
     /// Queues the head of a gzip response and its `first` content. Further content must be queued framed as `input`.
     fn queue_gzip_head(&mut self, to: ReplyTo, fields: [&[Field]; 2], input: StreamFraming, first: &[u8]) {
-        let (date, output) = (self.resources.clock.date(), StreamFraming::of(to.version));
+        let (date, output) = (self.resources.clock.http_date(), StreamFraming::for_version(to.version));
         let mut checksum = GzipChecksum::default();
         self.queue_head(|out| {
             encode_event_stream_head(out, to, date, [fields[0], &[fields[1], &[GZIP]].concat()]);
@@ -161,46 +161,46 @@ impl ConnectionMut<'_> {
         let (process, metrics) = (&self.resources.process, &self.resources.metrics);
         metrics.connections.lower(self.conn.kind());
         let backlog = self.conn.queue.backlog_bytes();
-        process.count_backlog(self.conn.group(), backlog, 0);
+        process.update_backlog_totals(self.conn.group(), backlog, 0);
         self.conn.protocol = protocol;
-        process.count_backlog(self.conn.group(), 0, backlog);
+        process.update_backlog_totals(self.conn.group(), 0, backlog);
         metrics.connections.raise(self.conn.kind());
     }
 }
 
 /// Returns the compression that the response to the current request may use.
-fn offer(conn: &Connection) -> CompressionOffer {
+fn compression_offer(conn: &Connection) -> CompressionOffer {
     match &conn.protocol {
-        ProtocolState::Http(protocol) => protocol.offer(),
+        ProtocolState::Http(protocol) => protocol.compression_offer(),
         ProtocolState::WebSocket(_) | ProtocolState::EventStream(_) => CompressionOffer::NONE,
     }
 }
 
 /// Completes the pending request. Returns how to encode its response, or `None` if no request is pending.
-fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<ResponseTerms>)> {
+fn complete_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<ResponseMetadata>)> {
     let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
-    let request = protocol.answer(close);
+    let request = protocol.complete_request(close);
     debug_assert!(request.is_some(), "a request must be answered exactly once");
     request
 }
 
 /// Writes a response directly to a new socket, without reading a request. Returns whether all of it was written, which
 /// holds unless the socket is broken.
-pub(in crate::engine) fn write_refusal(
+pub(in crate::engine) fn write_rejection(
     socket: &mut Socket,
     resources: &mut CoreResources,
     terms: Terms,
     response: &Response,
 ) -> bool {
-    let terms = ResponseTerms::new(terms, None);
+    let terms = ResponseMetadata::new(terms, None);
     // The client's HTTP version is unknown.
     let to = ReplyTo { version: Version::Http11, keep_alive: false, head: false };
     let (date, fields) =
-        (resources.clock.date(), [resources.count_answer(Some(&terms), response.status), &response.fields]);
+        (resources.clock.http_date(), [resources.record_response(Some(&terms), response.status), &response.fields]);
     let encode = |out: &mut Vec<u8>| encode_response(out, to, date, response.status, fields, &response.body);
-    let (taken, all) = resources.output.write_at_once(socket, encode);
+    let (taken, all) = resources.output.write_directly(socket, encode);
     resources.metrics.writes.increment();
     resources.metrics.bytes_out.add(taken as u64);
-    socket.shut_write();
+    socket.shutdown_write();
     all
 }

@@ -16,8 +16,8 @@
 use std::time::Duration;
 
 use crate::base::time::Now;
-use crate::engine::connection::socket_use::SocketUse;
-use crate::engine::process::Process;
+use crate::engine::connection::socket_memory::SocketMemory;
+use crate::engine::process_state::ProcessState;
 use crate::engine::socket::Socket;
 use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
 use crate::ops::test_timeouts::timeout;
@@ -31,7 +31,7 @@ const RESET_TIME: Duration = Duration::from_secs(30);
 
 /// One core's share of the budget.
 ///
-/// Invariant: `used` is the sum of [`SocketUse::bytes`] over the core's open and closed sockets.
+/// Invariant: `used` is the sum of [`SocketMemory::bytes`] over the core's open and closed sockets.
 #[derive(Debug)]
 pub(in crate::engine) struct SocketBudget {
     limit: usize,
@@ -39,13 +39,13 @@ pub(in crate::engine) struct SocketBudget {
 }
 
 impl SocketBudget {
-    pub(in crate::engine) fn new(process: &Process) -> Self {
-        Self { limit: share(process), used: 0 }
+    pub(in crate::engine) fn new(process: &ProcessState) -> Self {
+        Self { limit: per_core_budget(process), used: 0 }
     }
 
     /// Updates the share, which shrinks as backlogs grow.
-    pub(super) fn update_limit(&mut self, process: &Process) {
-        self.limit = share(process);
+    pub(super) fn update_limit(&mut self, process: &ProcessState) {
+        self.limit = per_core_budget(process);
     }
 
     pub(super) const fn limit(&self) -> usize {
@@ -57,23 +57,23 @@ impl SocketBudget {
     }
 
     #[inline]
-    pub(super) const fn is_tight(&self) -> bool {
+    pub(super) const fn is_over_half_used(&self) -> bool {
         self.used > self.limit / 2
     }
 
     /// Counts bytes that a socket has accepted.
     #[inline]
-    pub(super) fn add(&mut self, of: &mut SocketUse, sent: usize) {
-        self.used += of.add(sent);
+    pub(super) fn add(&mut self, of: &mut SocketMemory, sent: usize) {
+        self.used += of.add_sent(sent);
     }
 
     /// Stops counting a socket.
-    pub(super) fn release(&mut self, of: &mut SocketUse) {
+    pub(super) fn release(&mut self, of: &mut SocketMemory) {
         self.used -= std::mem::take(of).bytes();
     }
 
     /// Replaces a socket's estimate with a measurement. Returns whether it holds [`SOCKET_BYTES_FREE`] or more.
-    pub(super) fn measure(&mut self, socket: &Socket, of: &mut SocketUse, now: Now) -> bool {
+    pub(super) fn measure(&mut self, socket: &Socket, of: &mut SocketMemory, now: Now) -> bool {
         if of.bytes() >= SOCKET_BYTES_FREE {
             self.used -= of.bytes();
             of.set_measured(socket.kernel_bytes(), now);
@@ -83,8 +83,8 @@ impl SocketBudget {
     }
 
     /// Returns how many bytes a socket may be given now.
-    pub(super) fn capacity(&self, of: SocketUse, now: Now) -> usize {
-        if !self.is_tight() {
+    pub(super) fn capacity(&self, of: SocketMemory, now: Now) -> usize {
+        if !self.is_over_half_used() {
             return usize::MAX;
         }
         let free = if of.is_stalled_for(READING_TIME, now) { 0 } else { self.limit.saturating_sub(self.used) };
@@ -93,26 +93,33 @@ impl SocketBudget {
 
     /// Returns whether a socket is worth resetting: less than a quarter of the budget is free, and the socket has
     /// long been stalled with more than half of an equal part among `sockets`.
-    fn is_in_the_way(&self, of: SocketUse, sockets: usize, now: Now) -> bool {
+    fn is_worth_resetting(&self, of: SocketMemory, sockets: usize, now: Now) -> bool {
         self.used > self.limit - self.limit / 4
             && of.bytes() > self.limit / 2 / sockets.max(1)
-            && of.is_stalled_for(reset_time(), now)
+            && of.is_stalled_for(stall_reset_timeout(), now)
     }
 
     /// Returns whether a socket must be reset to free its memory. `may_stall` protects a peer that still answers.
-    pub(super) fn must_reset(&self, socket: &Socket, of: SocketUse, may_stall: bool, sockets: usize, now: Now) -> bool {
+    pub(super) fn must_reset(
+        &self,
+        socket: &Socket,
+        of: SocketMemory,
+        may_stall: bool,
+        sockets: usize,
+        now: Now,
+    ) -> bool {
         // A Unix socket's output is already with its peer, so a reset would free nothing.
-        self.is_in_the_way(of, sockets, now)
-            && socket.unanswered_time().is_some_and(|unanswered| !may_stall || unanswered >= reset_time())
+        self.is_worth_resetting(of, sockets, now)
+            && socket.unacknowledged_time().is_some_and(|unanswered| !may_stall || unanswered >= stall_reset_timeout())
     }
 }
 
-fn share(process: &Process) -> usize {
+fn per_core_budget(process: &ProcessState) -> usize {
     let reserved = process.limits.connections_max.saturating_mul(RECEIVE_BYTES_FREE);
     reserved.saturating_add(process.unused_backlog_bytes()) / process.cores()
 }
 
-fn reset_time() -> Duration {
+fn stall_reset_timeout() -> Duration {
     timeout("SOCKET_RESET", RESET_TIME)
 }
 
@@ -126,7 +133,7 @@ mod tests {
     /// The most that the kernel accepts for one socket.
     const SOCKET_BYTES_MAX: usize = 256 << 10;
 
-    fn write(budget: &mut SocketBudget, socket: &mut SocketUse, bytes: usize, now: Now) -> usize {
+    fn write_within_budget(budget: &mut SocketBudget, socket: &mut SocketMemory, bytes: usize, now: Now) -> usize {
         let taken = bytes.min(budget.capacity(*socket, now)).min(SOCKET_BYTES_MAX - socket.bytes());
         budget.add(socket, taken);
         taken
@@ -136,26 +143,26 @@ mod tests {
         /// However writes to peers that read nothing are interleaved, the total is bounded, and resetting the sockets
         /// that the budget names leaves a new consumer its full buffer.
         #[test]
-        fn stalled_sockets_stay_within_the_budget_and_give_way(
+        fn stalled_sockets_stay_within_the_budget_and_become_eligible_for_reset(
             count in 1..400_usize,
             writes in proptest::collection::vec((any::<usize>(), 1..400_000_usize), 1..2000),
         ) {
             let mut budget = SocketBudget { limit: LIMIT, used: 0 };
-            let mut sockets = vec![SocketUse::default(); count];
+            let mut sockets = vec![SocketMemory::default(); count];
             for &(index, bytes) in &writes {
-                write(&mut budget, &mut sockets[index % count], bytes, Now(1));
+                write_within_budget(&mut budget, &mut sockets[index % count], bytes, Now(1));
                 prop_assert!(budget.used() <= LIMIT + count * SOCKET_BYTES_FREE);
             }
             let later = Now(1 + RESET_TIME.as_millis() as u64);
             for socket in &mut sockets {
                 socket.set_measured(socket.bytes() as u32, Now(1));
-                if budget.is_in_the_way(*socket, count, later) {
+                if budget.is_worth_resetting(*socket, count, later) {
                     budget.release(socket);
                 }
             }
             prop_assert_eq!(budget.used(), sockets.iter().map(|socket| socket.bytes()).sum::<usize>());
             prop_assert!(budget.used() <= LIMIT - LIMIT / 4);
-            let taken = write(&mut budget, &mut SocketUse::default(), usize::MAX, later);
+            let taken = write_within_budget(&mut budget, &mut SocketMemory::default(), usize::MAX, later);
             prop_assert_eq!(taken, SOCKET_BYTES_MAX);
         }
     }

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
-use crate::engine::connection::socket_use::SocketUse;
+use crate::engine::connection::socket_memory::SocketMemory;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::socket_budget::{SOCKET_BYTES_FREE, SocketBudget};
@@ -31,7 +31,7 @@ pub(super) struct SocketScan {
     /// The budget's used bytes when the last scan ended.
     used_before: usize,
     /// What closed sockets held, and until when that counts. Oldest first.
-    closed: VecDeque<(Deadline, SocketUse)>,
+    closed: VecDeque<(Deadline, SocketMemory)>,
     closed_bytes: usize,
 }
 
@@ -58,14 +58,14 @@ impl Connections {
         let is_due = self.scan.progress.is_some() || is_large || at.is_due(now);
         let stalled = if is_due { self.continue_scan(resources, now) } else { Vec::new() };
         if let Some(at) = self.scan.next_at {
-            resources.next_wakeup.note(if self.scan.progress.is_some() { Deadline(now.0) } else { at });
+            resources.next_wakeup.request_by(if self.scan.progress.is_some() { Deadline(now.0) } else { at });
         }
         stalled
     }
 
     /// Makes sure that a scan follows soon, because a write waits for it.
     pub(super) fn request_scan(&mut self, now: Now) {
-        let pause = 1 + self.slots() as usize / SOCKETS_PER_MS;
+        let pause = 1 + self.slot_count() as usize / SOCKETS_PER_MS;
         self.scan.schedule(Deadline(now.0 + pause as u64));
     }
 
@@ -75,14 +75,14 @@ impl Connections {
         if !budget.measure(&conn.socket, &mut conn.socket_use, now) {
             return budget.release(&mut conn.socket_use);
         }
-        let is_given_up = match conn.close_state.ending() {
+        let is_given_up = match conn.close_state.reason() {
             Some(Ending::SlowConsumer | Ending::Silent | Ending::Timeout) => true,
             // An HTTP client that has only shut down its sending side still reads its response.
             Some(Ending::Peer) => matches!(conn.protocol, ProtocolState::WebSocket(_)),
             _ => false,
         };
         // A Unix socket's output is already with its peer, so a reset would free nothing.
-        if is_given_up && budget.is_tight() && conn.socket.unanswered_time().is_some() {
+        if is_given_up && budget.is_over_half_used() && conn.socket.unacknowledged_time().is_some() {
             conn.socket.reset_on_close();
             return budget.release(&mut conn.socket_use);
         }
@@ -92,7 +92,7 @@ impl Connections {
         self.scan.closed_bytes += conn.socket_use.bytes();
         self.scan.closed.push_back((now.after(PEER_SILENCE_MAX), std::mem::take(&mut conn.socket_use)));
         self.scan.schedule(now.after(SCAN_INTERVAL));
-        resources.next_wakeup.note(now.after(SCAN_INTERVAL));
+        resources.next_wakeup.request_by(now.after(SCAN_INTERVAL));
     }
 
     #[inline(never)]
@@ -105,8 +105,8 @@ impl Connections {
         });
         let mut stalled = Vec::new();
         for _ in 0..SOCKETS_PER_TURN {
-            if progress.next_slot < self.slots() {
-                let id = self.in_slot(progress.next_slot);
+            if progress.next_slot < self.slot_count() {
+                let id = self.id_in_slot(progress.next_slot);
                 progress.next_slot += 1;
                 progress.held_bytes += id.map_or(0, |id| self.scan_socket(id, resources, now, &mut stalled));
             } else {

@@ -16,16 +16,16 @@ use tracing::debug;
 
 use crate::base::time::Deadline;
 use crate::engine::connection::Connection;
-use crate::engine::connections::opening;
 use crate::engine::connections::outbox::Context;
-use crate::engine::connections::responses::write_refusal;
-use crate::engine::core::host::ServiceHost;
+use crate::engine::connections::publish_ordering;
+use crate::engine::connections::responses::write_rejection;
 use crate::engine::core::input::SocketReader;
-use crate::engine::core::moving;
+use crate::engine::core::migration;
+use crate::engine::core::service_host::ServiceHost;
 use crate::engine::handover::Handover;
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::listener::{Accepted, Acceptor};
-use crate::engine::service::{ConnId, Ending, HttpFault, Service};
+use crate::engine::service::{ConnId, Ending, HttpError, Service};
 use crate::engine::socket::Socket;
 use crate::engine::token;
 use crate::limits::CLOSE_TIME;
@@ -79,7 +79,7 @@ impl AcceptState {
         if !self.is_ready() && self.retry_at().is_none() && !self.has_handovers() {
             return;
         }
-        opening::before_accept(&host.context().resources);
+        publish_ordering::before_accept(&host.context().resources);
         for _ in 0..ACCEPTS_MAX {
             if !self.accept_next(host, reader, registry) {
                 break;
@@ -87,8 +87,8 @@ impl AcceptState {
         }
         while let Ok(handover) = self.handovers.try_recv() {
             match handover {
-                Handover::Accepted(stream) => register_counted(host, registry, stream),
-                Handover::Moved(moved) => moving::move_in(host, registry, *moved),
+                Handover::Accepted(stream) => register_counted_connection(host, registry, stream),
+                Handover::Moved(moved) => migration::adopt_moved_connection(host, registry, *moved),
             }
         }
     }
@@ -124,27 +124,27 @@ impl AcceptState {
         match self.acceptor.accept(now) {
             Accepted::Nothing => return false,
             Accepted::OnReservedDescriptor(stream) => {
-                process.limit_warnings.note(ProcessLimit::Descriptors, now);
+                process.limit_warnings.record_limit_hit(ProcessLimit::Descriptors, now);
                 self.register_guest(host, reader, registry, stream);
             }
             Accepted::OnLastDescriptor(stream) => {
-                process.limit_warnings.note(ProcessLimit::Descriptors, now);
+                process.limit_warnings.record_limit_hit(ProcessLimit::Descriptors, now);
                 self.close_oldest_guest(host, reader);
                 host.remove_ended();
-                self.acceptor.refill();
-                if self.acceptor.has_reserve() {
+                self.acceptor.refill_reserved_fds();
+                if self.acceptor.has_reserved_fds() {
                     self.register_guest(host, reader, registry, stream);
                 } else {
-                    reject_unread(host, reader, stream);
-                    self.acceptor.refill();
+                    reject_without_request(host, reader, stream);
+                    self.acceptor.refill_reserved_fds();
                 }
             }
             Accepted::Connection(stream) => match process.assign_core(core) {
                 None => {
-                    process.limit_warnings.note(ProcessLimit::Connections, now);
+                    process.limit_warnings.record_limit_hit(ProcessLimit::Connections, now);
                     self.register_guest(host, reader, registry, stream);
                 }
-                Some(target) if target == core => register_counted(host, registry, stream),
+                Some(target) if target == core => register_counted_connection(host, registry, stream),
                 Some(target) => {
                     let is_sent = process.hand_over(target, Handover::Accepted(stream));
                     host.context().resources.metrics.handed_over.add(u64::from(is_sent));
@@ -171,7 +171,7 @@ impl AcceptState {
         if let Some(id) = register(host, registry, stream) {
             self.guests.push_back(id);
             let until = host.now().after(CLOSE_TIME);
-            if let Some(mut conn) = host.find(id) {
+            if let Some(mut conn) = host.find_connection(id) {
                 conn.flags.is_above_limit = true;
                 conn.set_deadline(until);
             }
@@ -185,9 +185,9 @@ impl AcceptState {
         let mut oldest = std::iter::from_fn(|| self.guests.pop_front());
         let Some(id) = oldest.find(|id| connections.get(*id).is_some_and(is_guest)) else { return };
         // A TLS handshake would be costly, and could not finish any more.
-        if let Some(mut conn) = host.find(id).filter(|conn| !conn.socket.is_handshaking()) {
+        if let Some(mut conn) = host.find_connection(id).filter(|conn| !conn.socket.is_handshaking()) {
             conn.flags.readable = true;
-            reader.read_one(host, id);
+            reader.read_connection(host, id);
         }
         if !host.context().connections.get(id).is_some_and(is_guest) {
             return;
@@ -197,8 +197,8 @@ impl AcceptState {
         }
         let context = host.context_mut();
         context.connections.flush_one(id, &mut context.resources);
-        if let Some(mut conn) = host.find(id) {
-            conn.end(Ending::Refused);
+        if let Some(mut conn) = host.find_connection(id) {
+            conn.close_immediately(Ending::Refused);
         }
     }
 }
@@ -208,7 +208,7 @@ const fn is_guest(conn: &Connection) -> bool {
 }
 
 /// Registers a connection that already counts towards the limit.
-fn register_counted<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: TcpStream) {
+fn register_counted_connection<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: TcpStream) {
     let id = register(host, registry, stream);
     let resources = &host.context().resources;
     let Some(id) = id else {
@@ -222,42 +222,42 @@ fn register_counted<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, 
     // During a shutdown, the connection may have missed the closing of idle connections.
     let time = if resources.draining { CLOSE_TIME } else { time };
     let until = resources.clock.now().after(time);
-    if let Some(mut conn) = host.find(id) {
+    if let Some(mut conn) = host.find_connection(id) {
         conn.flags.counted = true;
         conn.set_deadline(until);
     }
 }
 
 /// Rejects a connection without waiting for its request, because its file descriptor is needed.
-fn reject_unread<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, stream: TcpStream) {
-    let (terms, response) = (host.service().terms(None), host.service().refusal(HttpFault::Busy, None));
+fn reject_without_request<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, stream: TcpStream) {
+    let (terms, response) = (host.service().terms(None), host.service().refusal(HttpError::Busy, None));
     let resources = &mut host.context_mut().resources;
     resources.metrics.refused.increment();
-    let Ok(mut socket) = Socket::accepted(stream, resources.process.tls.get()) else { return };
+    let Ok(mut socket) = Socket::from_accepted(stream, resources.process.tls.get()) else { return };
     debug!(peer = socket.peer().map(display), "connection rejected: out of file descriptors");
     // A TLS client could not read a refusal without a handshake, and the descriptor is needed now.
-    if !socket.is_handshaking() && write_refusal(&mut socket, resources, terms, &response) {
-        reader.discard(&mut socket);
+    if !socket.is_handshaking() && write_rejection(&mut socket, resources, terms, &response) {
+        reader.read_and_discard(&mut socket);
     }
 }
 
 fn register<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: TcpStream) -> Option<ConnId> {
     let context = host.context_mut();
-    let socket = Socket::accepted(stream, context.resources.process.tls.get());
+    let socket = Socket::from_accepted(stream, context.resources.process.tls.get());
     let mut socket = socket.inspect_err(|error| debug!(%error, "cannot start a TLS session")).ok()?;
     if let Some(proxies) = context.resources.process.proxy.trusted.get() {
         socket.allow_proxy_header(proxies).ok()?;
     }
     let id = context.connections.insert(Connection::new(socket, context.resources.clock.now()), &mut context.resources);
     let mut conn = context.connections.find(id, &mut context.resources)?;
-    if let Err(error) = conn.socket.register(registry, token::of(id)) {
+    if let Err(error) = conn.socket.register(registry, token::from_conn_id(id)) {
         debug!(%error, "cannot register the connection with the event loop");
         context.connections.remove(id, &mut context.resources);
         return None;
     }
     let Context { connections, resources, .. } = context;
     if let Some(conn) = connections.get(id) {
-        resources.log.begin(id, &conn.socket, resources.clock.now());
+        resources.log.start_record(id, &conn.socket, resources.clock.now());
     }
     Some(id)
 }

@@ -26,11 +26,11 @@ use tracing::debug;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection::http::{Http, WaitingFor};
-use crate::engine::connection::membership::OnList;
+use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::Connections;
-use crate::engine::core::host::ServiceHost;
-use crate::engine::service::{ConnId, Ending, HttpFault, Service, WebSocketClose, Work};
+use crate::engine::core::service_host::ServiceHost;
+use crate::engine::service::{ConnId, Ending, HttpError, Service, WebSocketClose, Work};
 use crate::limits::CLOSE_TIME;
 
 /// How often a draining core checks conditions that no event announces.
@@ -82,7 +82,7 @@ enum DrainStage {
 
 impl DrainStage {
     /// Describes what a core does in this stage, for the log.
-    const fn activity(self) -> &'static str {
+    const fn description(self) -> &'static str {
         match self {
             Self::Work(_) => "finishing pending work before closing the listener",
             Self::Sweep(_) => "reading the data that clients have already sent",
@@ -120,7 +120,7 @@ impl Drain {
         let (drain_time, work_time) = (resources.limits.drain_time, resources.limits.drain_work_time());
         resources.draining = true;
         resources.hears_late = work_time.is_some();
-        host.call(|service, context| service.on_drain(context));
+        host.call_service(|service, context| service.on_drain(context));
         let work_until = now.after(work_time.unwrap_or_default());
         let after_work = |time| Now(work_until.0).after(time);
         Self {
@@ -135,24 +135,24 @@ impl Drain {
     }
 
     /// Returns whether the port must be closed now. Also reports to the other cores whether this one is busy.
-    pub(super) fn closes_port<S: Service>(&self, host: &ServiceHost<S>) -> bool {
+    pub(super) fn should_close_port<S: Service>(&self, host: &ServiceHost<S>) -> bool {
         let DrainStage::Work(until) = self.stage else { return false };
         let resources = &host.context().resources;
         until.is_due(host.now()) || !resources.process.report_busy(resources.core, is_busy(host))
     }
 
     /// Enters the sweep stage, after the port has been closed.
-    pub(super) fn sweep<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+    pub(super) fn begin_sweep<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let now = host.now();
         let resources = &mut host.context_mut().resources;
         resources.hears_late = false;
         let drain_time = resources.limits.drain_time;
         self.stage = DrainStage::Sweep(now.after(drain_time / 10));
         self.idle_until = Some(now.after(IDLE_TIME.min(drain_time / 2)));
-        for id in ids(&host.context().connections) {
-            let Some(mut conn) = host.find(id) else { continue };
+        for id in connection_ids(&host.context().connections) {
+            let Some(mut conn) = host.find_connection(id) else { continue };
             if let Some(linger) = conn.close_state.linger_mut() {
-                linger.shorten(CLOSE_TIME);
+                linger.shorten_timeout(CLOSE_TIME);
                 let until = linger.deadline(now);
                 conn.set_deadline(until);
             } else if conn.close_state.is_open() && matches!(conn.protocol, ProtocolState::Http(_)) {
@@ -170,7 +170,7 @@ impl Drain {
             host.remove_ended();
             match self.next_stage(host, expects_more) {
                 DrainStep::To(stage) => {
-                    debug!(core = host.context().resources.core.0, ?stage, "shutting down: {}", stage.activity());
+                    debug!(core = host.context().resources.core.0, ?stage, "shutting down: {}", stage.description());
                     self.stage = stage;
                     if stage == DrainStage::Leave {
                         let (now, drain_time) = (host.now(), host.context().resources.limits.drain_time);
@@ -196,7 +196,7 @@ impl Drain {
         if self.idle_until.take_if(|until| until.is_due(now)).is_some() {
             apply_to_all(host, DrainAction::CloseIdle);
         }
-        self.refuse_stalled(host);
+        self.reject_stalled_requests(host);
         let context = host.context();
         let (cores, connections) = (context.resources.process.cores(), context.connections.len());
         if self.stage == DrainStage::Leave && connections == 0 && !expects_more {
@@ -208,7 +208,9 @@ impl Drain {
         }
         let work_left = has_work_left(host);
         match self.stage {
-            DrainStage::Sweep(until) if context.connections.lists().inputs() == (0, 0) || until.is_due(now) => {
+            DrainStage::Sweep(until)
+                if context.connections.work_lists().input_counts() == (0, 0) || until.is_due(now) =>
+            {
                 DrainStep::To(DrainStage::Answer)
             }
             DrainStage::Answer => {
@@ -221,17 +223,17 @@ impl Drain {
                 host.context_mut().mailbox.end_ingest();
                 DrainStep::To(DrainStage::Own)
             }
-            DrainStage::Own if host.ends().ingest == cores && !work_left && host.service().is_quiescent() => {
+            DrainStage::Own if host.lane_ends().ingest == cores && !work_left && host.service().is_quiescent() => {
                 host.context_mut().mailbox.end_fanout();
                 DrainStep::To(DrainStage::Deliver)
             }
             DrainStage::Deliver
-                if host.ends().fanout == cores
+                if host.lane_ends().fanout == cores
                     && !work_left
                     && (self.idle_until.is_none()
-                        || !is_any_http(host, |protocol| protocol.waiting() == WaitingFor::Request)) =>
+                        || !any_http_connection(host, |protocol| protocol.waiting_for() == WaitingFor::Request)) =>
             {
-                if host.say_goodbye() != Work::Idle {
+                if host.send_closing_messages() != Work::Idle {
                     return DrainStep::Wait;
                 }
                 apply_to_all(host, DrainAction::CloseAll);
@@ -244,7 +246,7 @@ impl Drain {
     }
 
     /// Periodically rejects incomplete requests that have made no progress. Unread input counts as progress.
-    fn refuse_stalled<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+    fn reject_stalled_requests<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let now = host.now();
         if !self.check_at.is_due(now) {
             return;
@@ -253,50 +255,50 @@ impl Drain {
         let before = std::mem::take(&mut self.unfinished);
         let mut stalled = Vec::new();
         for (id, conn) in host.context().connections.iter() {
-            let Some(bytes) = conn.unfinished_bytes() else { continue };
-            if !has_unread(conn) && before.binary_search(&(id, bytes)).is_ok() {
+            let Some(bytes) = conn.partial_request_bytes() else { continue };
+            if !has_unread_input(conn) && before.binary_search(&(id, bytes)).is_ok() {
                 stalled.push(id);
             } else {
                 self.unfinished.push((id, bytes));
             }
         }
         for id in stalled {
-            host.refuse(id, HttpFault::Draining);
+            host.reject_request(id, HttpError::Draining);
         }
     }
 }
 
 fn has_work_left<S: Service>(host: &ServiceHost<S>) -> bool {
-    host.work() != Work::Idle || host.context().mailbox.has_mail()
+    host.pending_work() != Work::Idle || host.context().mailbox.has_mail()
 }
 
 /// Returns whether the core has pending work, an unanswered request or an incomplete body.
 fn is_busy<S: Service>(host: &ServiceHost<S>) -> bool {
-    has_work_left(host) || !host.service().is_quiescent() || is_any_http(host, Http::is_receiving)
+    has_work_left(host) || !host.service().is_quiescent() || any_http_connection(host, Http::is_receiving_body)
 }
 
-fn has_unread(conn: &Connection) -> bool {
-    conn.membership.is_on(OnList::Input) || conn.membership.is_on(OnList::Starved)
+fn has_unread_input(conn: &Connection) -> bool {
+    conn.membership.contains(WorkList::Input) || conn.membership.contains(WorkList::Starved)
 }
 
-fn is_any_http<S: Service>(host: &ServiceHost<S>, is: impl Fn(&Http) -> bool) -> bool {
+fn any_http_connection<S: Service>(host: &ServiceHost<S>, is: impl Fn(&Http) -> bool) -> bool {
     let mut connections = host.context().connections.iter().filter(|(_, conn)| conn.close_state.is_open());
     connections.any(|(_, conn)| matches!(&conn.protocol, ProtocolState::Http(protocol) if is(protocol)))
 }
 
 fn apply_to_all<S: Service>(host: &mut ServiceHost<S>, action: DrainAction) {
-    for id in ids(&host.context().connections) {
-        apply(host, action, id);
+    for id in connection_ids(&host.context().connections) {
+        apply_action(host, action, id);
     }
 }
 
-fn apply<S: Service>(host: &mut ServiceHost<S>, action: DrainAction, id: ConnId) {
-    let Some(mut conn) = host.find(id).filter(|conn| conn.close_state.is_open()) else { return };
+fn apply_action<S: Service>(host: &mut ServiceHost<S>, action: DrainAction, id: ConnId) {
+    let Some(mut conn) = host.find_connection(id).filter(|conn| conn.close_state.is_open()) else { return };
     let waiting = match &conn.protocol {
-        ProtocolState::Http(protocol) => protocol.waiting(),
+        ProtocolState::Http(protocol) => protocol.waiting_for(),
         // A connection that is already closing has its own timeout.
         ProtocolState::EventStream(_) | ProtocolState::WebSocket(_)
-            if action != DrainAction::CloseAll || !conn.takes_pushes() =>
+            if action != DrainAction::CloseAll || !conn.accepts_pushes() =>
         {
             return;
         }
@@ -306,18 +308,18 @@ fn apply<S: Service>(host: &mut ServiceHost<S>, action: DrainAction, id: ConnId)
         }
     };
     match (action, waiting) {
-        (_, WaitingFor::Request) if conn.queue.is_empty() => conn.end(Ending::Drain),
-        (_, WaitingFor::Request | WaitingFor::Discard) => conn.finish(Ending::Drain),
+        (_, WaitingFor::Request) if conn.queue.is_empty() => conn.close_immediately(Ending::Drain),
+        (_, WaitingFor::Request | WaitingFor::Discard) => conn.close_gracefully(Ending::Drain),
         (DrainAction::CloseIdle, _) | (DrainAction::RefuseUnfinished, WaitingFor::Answer) => {}
         (DrainAction::CloseAll, WaitingFor::Answer) => {
             // No response can come any more, so the connection would block the shutdown.
             debug_assert!(false, "a quiescent service has an unanswered request");
-            host.refuse(id, HttpFault::Draining);
+            host.reject_request(id, HttpError::Draining);
         }
-        (_, WaitingFor::Head | WaitingFor::Body) => host.refuse(id, HttpFault::Draining),
+        (_, WaitingFor::Head | WaitingFor::Body) => host.reject_request(id, HttpError::Draining),
     }
 }
 
-fn ids(connections: &Connections) -> Vec<ConnId> {
+fn connection_ids(connections: &Connections) -> Vec<ConnId> {
     connections.iter().map(|(id, _)| id).collect()
 }

@@ -1,14 +1,14 @@
 //! Reads connections within the budget of one iteration.
 //!
-//! Each read checks the receive budget (`connections/receiving.rs`), decodes the bytes (`host/feed.rs`) and updates the
+//! Each read checks the receive budget (`connections/receive_budget.rs`), decodes the bytes (`service_host/feed.rs`) and updates the
 //! timeout.
 //!
-//! - Buffered input is processed before the next read. A connection whose [`Connection::takes_input`] is false is
+//! - Buffered input is processed before the next read. A connection whose [`Connection::accepts_input`] is false is
 //!   skipped and keeps its readiness flag.
 //! - Reading stops at [`CONNECTION_BYTES_MAX`] per connection and [`TURN_BYTES_MAX`] in total. Connections with more
 //!   input stay on the list.
 //!
-//! [`Connection::takes_input`]: crate::engine::connection::Connection::takes_input
+//! [`Connection::accepts_input`]: crate::engine::connection::Connection::accepts_input
 
 mod proxy;
 mod tls;
@@ -20,11 +20,11 @@ use tracing::debug;
 use self::tls::TlsReader;
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::close_state::ClosePhase;
-use crate::engine::connection::leftover::Leftover;
-use crate::engine::connection::membership::OnList;
-use crate::engine::connection::upload::CONNECTION_BYTES_MAX;
+use crate::engine::connection::leftover_input::LeftoverInput;
+use crate::engine::connection::list_membership::WorkList;
+use crate::engine::connection::upload_timer::CONNECTION_BYTES_MAX;
 use crate::engine::connection::websocket::InputEnd;
-use crate::engine::core::host::ServiceHost;
+use crate::engine::core::service_host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::{Received, Socket};
 
@@ -46,23 +46,23 @@ impl SocketReader {
     }
 
     /// Processes the connections that have input, within the budget of one iteration.
-    pub(super) fn read<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+    pub(super) fn read_ready_connections<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let context = host.context_mut();
         context.connections.retry_starved(&mut context.resources);
         let mut left = TURN_BYTES_MAX;
-        let (established, _) = context.connections.lists().inputs();
+        let (established, _) = context.connections.work_lists().input_counts();
         for _ in 0..established {
             if left == 0 {
                 break;
             }
-            let Some(id) = host.context_mut().connections.lists_mut().next_input() else { break };
-            left = left.saturating_sub(self.read_one(host, id));
+            let Some(id) = host.context_mut().connections.work_lists_mut().next_input() else { break };
+            left = left.saturating_sub(self.read_connection(host, id));
         }
         let mut began = None;
-        while let Some(id) = host.context_mut().connections.lists_mut().next_handshake() {
-            let began = *began.get_or_insert_with(|| host.context().resources.clock.since(Duration::ZERO));
-            self.read_one(host, id);
-            if host.context().resources.clock.since(began) >= HANDSHAKE_TIME {
+        while let Some(id) = host.context_mut().connections.work_lists_mut().next_handshake() {
+            let began = *began.get_or_insert_with(|| host.context().resources.clock.elapsed_since(Duration::ZERO));
+            self.read_connection(host, id);
+            if host.context().resources.clock.elapsed_since(began) >= HANDSHAKE_TIME {
                 break;
             }
         }
@@ -70,15 +70,15 @@ impl SocketReader {
 
     /// Processes a connection's input, within its budget. Returns the cost in bytes: those read, plus a whole budget
     /// for a step of inflating.
-    pub(super) fn read_one<S: Service>(&mut self, host: &mut ServiceHost<S>, id: ConnId) -> usize {
-        let Some(mut conn) = host.find(id) else { return 0 };
-        conn.membership.leave(OnList::Input);
+    pub(super) fn read_connection<S: Service>(&mut self, host: &mut ServiceHost<S>, id: ConnId) -> usize {
+        let Some(mut conn) = host.find_connection(id) else { return 0 };
+        conn.membership.leave(WorkList::Input);
         conn.flags.unread = false;
         let (mut read, mut inflating_cost) = (0, 0);
         loop {
-            let Some(mut conn) = host.find(id) else { return read };
-            let room = conn.room();
-            if !conn.has_input() || !conn.takes_input() {
+            let Some(mut conn) = host.find_connection(id) else { return read };
+            let room = conn.read_capacity();
+            if !conn.has_input() || !conn.accepts_input() {
                 break;
             }
             if read + inflating_cost >= CONNECTION_BYTES_MAX {
@@ -86,15 +86,15 @@ impl SocketReader {
                 break;
             }
             if room == 0 {
-                conn.wait_for_room();
+                conn.wait_for_receive_budget();
                 break;
             }
             if conn.protocol.is_inflating() {
                 inflating_cost = CONNECTION_BYTES_MAX;
             }
             if let Some(leftover) = conn.leftover.take_if(|leftover| !leftover.is_partial()) {
-                use_leftover(host, id, leftover);
-                note_received(host, id, 0);
+                process_leftover_input(host, id, leftover);
+                record_upload_progress(host, id, 0);
                 continue;
             }
             let bytes = if conn.socket.awaits_proxy_header() {
@@ -102,7 +102,7 @@ impl SocketReader {
             } else if conn.socket.tls().is_some() {
                 self.tls.read_once(host, id, room)
             } else {
-                read_once(host, id, self.buffer.get_mut(..room).unwrap_or_default())
+                read_and_process(host, id, self.buffer.get_mut(..room).unwrap_or_default())
             };
             match bytes {
                 Some(bytes) => read += bytes,
@@ -111,33 +111,33 @@ impl SocketReader {
         }
         let resources = &mut host.context_mut().resources;
         resources.metrics.bytes_in.add(read as u64);
-        resources.log.note_read(id, read);
-        if let Some(mut conn) = host.find(id) {
-            conn.count_receiving();
+        resources.log.record_bytes_read(id, read);
+        if let Some(mut conn) = host.find_connection(id) {
+            conn.update_receive_usage();
             conn.schedule_upload_check();
         }
         read + inflating_cost
     }
 
     /// Reads a socket once and discards the bytes.
-    pub(super) fn discard(&mut self, socket: &mut Socket) {
+    pub(super) fn read_and_discard(&mut self, socket: &mut Socket) {
         let _thrown_away = socket.read(&mut self.buffer);
     }
 }
 
 /// Reads once and processes the bytes. Returns their number, or `None` if no more will come.
-fn read_once<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
-    let bytes = receive(host, id, buffer)?;
+fn read_and_process<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
+    let bytes = read_from_socket(host, id, buffer)?;
     if bytes > 0 {
         on_bytes(host, id, buffer.get_mut(..bytes).unwrap_or_default());
-        note_received(host, id, bytes);
+        record_upload_progress(host, id, bytes);
     }
     Some(bytes)
 }
 
 /// Reads the socket once, and handles EOF and errors. Returns the number of bytes, or `None` if no more will come.
-fn receive<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
-    let mut conn = host.find(id)?;
+fn read_from_socket<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
+    let mut conn = host.find_connection(id)?;
     match conn.read_socket(buffer) {
         Ok(Received::Bytes(bytes)) => {
             // A short read has emptied the socket. A pending EOF needs another read, because no further event will
@@ -150,73 +150,75 @@ fn receive<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8])
             Some(0)
         }
         Ok(Received::End) => {
-            on_end(host, id);
+            on_eof(host, id);
             None
         }
         Err(error) => {
             debug!(slot = id.slot, %error, "cannot read from a client's socket");
-            conn.end(Ending::SocketError);
+            conn.close_immediately(Ending::SocketError);
             None
         }
     }
 }
 
-fn note_received<S: Service>(host: &mut ServiceHost<S>, id: ConnId, bytes: usize) {
-    if let Some(mut conn) = host.find(id) {
-        conn.note_received(bytes);
+fn record_upload_progress<S: Service>(host: &mut ServiceHost<S>, id: ConnId, bytes: usize) {
+    if let Some(mut conn) = host.find_connection(id) {
+        conn.record_upload_progress(bytes);
     }
 }
 
 fn on_bytes<S: Service>(host: &mut ServiceHost<S>, id: ConnId, input: &mut [u8]) {
-    let Some(mut conn) = host.find(id) else { return };
-    conn.note_peer_activity();
+    let Some(mut conn) = host.find_connection(id) else { return };
+    conn.record_peer_activity();
     if let Some(mut leftover) = conn.leftover.take() {
         leftover.extend(input);
-        use_leftover(host, id, leftover);
+        process_leftover_input(host, id, leftover);
         return;
     }
     let fed = host.feed(id, input);
     let rest = input.get(fed.used..).unwrap_or_default();
     if !rest.is_empty()
-        && let Some(mut conn) = host.find(id)
+        && let Some(mut conn) = host.find_connection(id)
     {
-        conn.leftover = Some(Box::new(Leftover::new(rest, fed.partial)));
+        conn.leftover = Some(Box::new(LeftoverInput::new(rest, fed.partial)));
     }
 }
 
-fn use_leftover<S: Service>(host: &mut ServiceHost<S>, id: ConnId, mut leftover: Box<Leftover>) {
-    let fed = host.feed(id, leftover.rest());
+fn process_leftover_input<S: Service>(host: &mut ServiceHost<S>, id: ConnId, mut leftover: Box<LeftoverInput>) {
+    let fed = host.feed(id, leftover.unconsumed());
     if leftover.consume(fed.used, fed.partial)
-        && let Some(mut conn) = host.find(id)
+        && let Some(mut conn) = host.find_connection(id)
     {
         conn.leftover = Some(leftover);
     }
 }
 
 /// Handles EOF.
-fn on_end<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
+fn on_eof<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
     let now = host.now();
-    let Some(mut conn) = host.find(id) else { return };
+    let Some(mut conn) = host.find_connection(id) else { return };
     conn.flags.readable = false;
     conn.flags.peer_ended = true;
     if let ProtocolState::WebSocket(protocol) = &mut conn.protocol
-        && protocol.try_delay(InputEnd::Eof)
+        && protocol.try_delay_input_end(InputEnd::Eof)
     {
         return;
     }
     match (&conn.protocol, conn.close_state.phase()) {
-        (_, ClosePhase::Lingering(_)) => conn.end_after_delivery(Ending::Complete),
+        (_, ClosePhase::Lingering(_)) => conn.close_after_delivery(Ending::Complete),
         (_, ClosePhase::Finishing(_) | ClosePhase::Over) => {}
         // An incomplete request is dropped, but queued responses are still sent.
-        (ProtocolState::Http(_), ClosePhase::Open) if conn.queue.is_empty() => conn.end_after_delivery(Ending::Peer),
-        (ProtocolState::Http(_), ClosePhase::Open) => conn.finish(Ending::Peer),
+        (ProtocolState::Http(_), ClosePhase::Open) if conn.queue.is_empty() => conn.close_after_delivery(Ending::Peer),
+        (ProtocolState::Http(_), ClosePhase::Open) => conn.close_gracefully(Ending::Peer),
         // EOF without a close frame is an abnormal closure.
-        (ProtocolState::WebSocket(_), ClosePhase::Open) => conn.end(Ending::Peer),
-        (ProtocolState::EventStream(_), ClosePhase::Open) if conn.socket.has_failed() => conn.end(Ending::Peer),
+        (ProtocolState::WebSocket(_), ClosePhase::Open) => conn.close_immediately(Ending::Peer),
+        (ProtocolState::EventStream(_), ClosePhase::Open) if conn.socket.has_failed() => {
+            conn.close_immediately(Ending::Peer)
+        }
         // A half-closed SSE client is served until a write meets a reset or times out. That causes another EOF event.
-        (ProtocolState::EventStream(_), ClosePhase::Open) => conn.queue(|conn, out| {
+        (ProtocolState::EventStream(_), ClosePhase::Open) => conn.queue_unchecked(|conn, out| {
             if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
-                protocol.on_client_end(now, conn.queue.is_empty(), out);
+                protocol.on_client_eof(now, conn.queue.is_empty(), out);
             }
         }),
     }

@@ -5,12 +5,12 @@
 //! threads need to wake it only when that flag is set.
 
 pub(super) mod accept;
-mod closing;
+mod close_queue;
 pub(super) mod drain;
-mod expiry;
-mod host;
 mod input;
-mod moving;
+mod migration;
+mod service_host;
+mod timer_expiry;
 
 use std::io;
 use std::sync::Arc;
@@ -28,22 +28,22 @@ use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connections::flush::batch::SendBatch;
 use crate::engine::connections::log::ConnectionLog;
-use crate::engine::connections::opening;
-use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::outbox::{self, Context};
 use crate::engine::connections::output::{CompressedOutput, Output};
+use crate::engine::connections::publish_ordering;
+use crate::engine::connections::publish_ordering::state::OpeningOrder;
 use crate::engine::connections::resources::{CoreResources, NextWakeup};
 use crate::engine::connections::socket_budget::SocketBudget;
-use crate::engine::connections::spare::SpareBuffers;
+use crate::engine::connections::spare_buffers::SpareBuffers;
 use crate::engine::core::accept::AcceptState;
 use crate::engine::core::drain::{Drain, Outcome};
-use crate::engine::core::expiry::Expiry;
-use crate::engine::core::host::ServiceHost;
 use crate::engine::core::input::SocketReader;
+use crate::engine::core::service_host::ServiceHost;
+use crate::engine::core::timer_expiry::TimerExpiry;
 use crate::engine::handover::Handover;
 use crate::engine::listener::Acceptor;
 use crate::engine::mailbox::Mailbox;
-use crate::engine::process::Process;
+use crate::engine::process_state::ProcessState;
 use crate::engine::service::{CoreId, Outbox, Service, Work};
 use crate::engine::socket::ring::SendRing;
 use crate::engine::token;
@@ -58,7 +58,7 @@ pub(in crate::engine) struct CoreParts<M> {
     pub(in crate::engine) core: CoreId,
     pub(in crate::engine) poll: Poll,
     pub(in crate::engine) listeners: Vec<TcpListener>,
-    pub(in crate::engine) process: Arc<Process>,
+    pub(in crate::engine) process: Arc<ProcessState>,
     pub(in crate::engine) mailbox: Mailbox<M>,
     pub(in crate::engine) handovers: Receiver<Handover>,
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
@@ -72,7 +72,7 @@ pub(in crate::engine) struct Core<S: Service> {
     host: ServiceHost<S>,
     poll: Poll,
     accept_state: AcceptState,
-    expiry: Expiry,
+    expiry: TimerExpiry,
     reader: SocketReader,
     /// `Some` if small writes go through io_uring.
     batch: Option<SendBatch>,
@@ -127,7 +127,7 @@ impl<S: Service> Core<S> {
             host: ServiceHost::new(service, Context::new(resources, mailbox)),
             poll,
             accept_state: AcceptState::new(acceptor, handovers),
-            expiry: Expiry::default(),
+            expiry: TimerExpiry::default(),
             reader: SocketReader::new(),
             batch: None,
             drain: None,
@@ -149,26 +149,26 @@ impl<S: Service> Core<S> {
         self.read_clock(None);
         loop {
             self.poll(&mut events)?;
-            if let Some(outcome) = self.turn(&events) {
-                self.host.end();
+            if let Some(outcome) = self.run_iteration(&events) {
+                self.host.stop_service();
                 return Ok(outcome);
             }
         }
     }
 
     /// Runs one iteration of the event loop. The parent module describes its steps.
-    fn turn(&mut self, events: &Events) -> Option<Outcome> {
+    fn run_iteration(&mut self, events: &Events) -> Option<Outcome> {
         let Context { resources, mailbox, .. } = self.host.context();
         resources.metrics.turns.increment();
         resources.next_wakeup.clear();
         mailbox.inbox().clear_notification();
-        events.iter().for_each(|event| self.note(event));
+        events.iter().for_each(|event| self.record_readiness(event));
         self.apply_reloads();
         self.accept_state.accept(&mut self.host, &mut self.reader, self.poll.registry());
         self.begin_drain();
-        self.expiry.expire(&mut self.host);
-        self.reader.read(&mut self.host);
-        moving::move_requested(&mut self.host, &mut self.reader, self.poll.registry());
+        self.expiry.handle_expired(&mut self.host);
+        self.reader.read_ready_connections(&mut self.host);
+        migration::perform_requested_moves(&mut self.host, &mut self.reader, self.poll.registry());
         self.host.remove_ended();
         self.host.exchange_mail();
         self.host.remove_ended();
@@ -176,31 +176,31 @@ impl<S: Service> Core<S> {
         connections.flush(resources, self.batch.as_mut());
         self.expiry.fire_postponed(&mut self.host);
         self.host.notify_drained();
-        self.host.cut_backlogs();
+        self.host.enforce_backlog_limit();
         self.host.reset_stalled_sockets();
         self.host.reclaim_blocks();
         let Context { connections, resources, .. } = self.host.context_mut();
-        connections.count_lagging(resources);
-        connections.pace(resources);
+        connections.update_lagging_metric(resources);
+        connections.update_backpressure(resources);
         self.host.remove_ended();
         self.host.close_sockets();
         let context = self.host.context_mut();
-        for publisher in opening::end_turn(&context.connections, &mut context.resources) {
+        for publisher in publish_ordering::end_iteration(&context.connections, &mut context.resources) {
             context.resume(publisher);
         }
         let expects_more = self.accept_state.has_handovers();
         let outcome = self.drain.as_mut().and_then(|drain| drain.advance(&mut self.host, expects_more));
-        outbox::end_turn(self.host.context_mut());
+        outbox::end_iteration(self.host.context_mut());
         outcome
     }
 
     /// Records a readiness event on its connection or listener.
-    fn note(&mut self, event: &Event) {
+    fn record_readiness(&mut self, event: &Event) {
         match event.token() {
             token::WAKER => {}
             token::LISTENER => self.accept_state.on_ready(),
             connection => {
-                let Some(mut conn) = self.host.find(token::connection(connection)) else { return };
+                let Some(mut conn) = self.host.find_connection(token::to_conn_id(connection)) else { return };
                 if event.is_readable() || event.is_read_closed() || event.is_error() {
                     conn.flags.readable = true;
                     conn.flags.peer_ended |= event.is_read_closed();
@@ -223,9 +223,9 @@ impl<S: Service> Core<S> {
             debug!(core = context.resources.core.0, connections = context.connections.len(), "core started draining");
             self.drain = Some(Drain::begin(&mut self.host));
         }
-        if let Some(drain) = self.drain.as_mut().filter(|drain| drain.closes_port(&self.host)) {
+        if let Some(drain) = self.drain.as_mut().filter(|drain| drain.should_close_port(&self.host)) {
             self.accept_state.accept_all(&mut self.host, &mut self.reader, self.poll.registry());
-            drain.sweep(&mut self.host);
+            drain.begin_sweep(&mut self.host);
         }
     }
 
@@ -247,12 +247,12 @@ impl<S: Service> Core<S> {
             resources.metrics.turn_seconds.observe(turn_ended.saturating_sub(began));
             connections.record_latency(turn_ended, resources);
         }
-        let begins_round = opening::begin_round(&mut self.host.context_mut().resources);
-        let mut timeout = if begins_round { Some(Duration::ZERO) } else { self.timeout() };
+        let begins_round = publish_ordering::begin_round(&mut self.host.context_mut().resources);
+        let mut timeout = if begins_round { Some(Duration::ZERO) } else { self.poll_timeout() };
         let sleeps = timeout != Some(Duration::ZERO);
         if sleeps {
             self.host.context().mailbox.inbox().before_sleep();
-            if self.has_outside_work() {
+            if self.has_work_from_other_threads() {
                 timeout = Some(Duration::ZERO);
             }
         }
@@ -262,7 +262,7 @@ impl<S: Service> Core<S> {
         }
         // An unlimited sleep has no deadline to miss, so it is never treated as a stall.
         self.turn_began = Some(self.read_clock(timeout));
-        self.host.context_mut().resources.clock.read_time_of_day();
+        self.host.context_mut().resources.clock.refresh_time_of_day();
         match result {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
             result => result,
@@ -271,19 +271,19 @@ impl<S: Service> Core<S> {
 
     fn read_clock(&mut self, asleep: Option<Duration>) -> Duration {
         let resources = &mut self.host.context_mut().resources;
-        resources.clock.read(resources.core, asleep)
+        resources.clock.refresh(resources.core, asleep)
     }
 
     /// Returns the poll timeout, or `None` to sleep until an event arrives.
-    fn timeout(&self) -> Option<Duration> {
+    fn poll_timeout(&self) -> Option<Duration> {
         let context = self.host.context();
-        let lists = context.connections.lists();
+        let lists = context.connections.work_lists();
         let busy = lists.has_work()
             || self.host.has_sockets_to_close()
             || self.expiry.has_work()
             || self.accept_state.is_ready()
-            || self.host.work() == Work::Left
-            || (lists.is_starving() && context.resources.process.has_room())
+            || self.host.pending_work() == Work::Left
+            || (lists.has_starved_connections() && context.resources.process.has_receive_capacity())
             || context.mailbox.has_mail();
         if busy {
             return Some(Duration::ZERO);
@@ -291,7 +291,7 @@ impl<S: Service> Core<S> {
         let now = self.host.now();
         let timers = [
             context.resources.wheel.next_deadline(),
-            context.connections.next_release(),
+            context.connections.next_write_release_at(),
             self.host.service().next_deadline(),
         ];
         let drain = self.drain.as_ref().map(|drain| drain.deadline(now));
@@ -302,11 +302,11 @@ impl<S: Service> Core<S> {
     }
 
     /// Returns whether another thread has left work for this core.
-    fn has_outside_work(&self) -> bool {
+    fn has_work_from_other_threads(&self) -> bool {
         let context = self.host.context();
         context.mailbox.has_mail()
             || context.mailbox.inbox().is_notified()
-            || opening::is_round_requested(&context.resources)
+            || publish_ordering::is_round_requested(&context.resources)
             || self.accept_state.has_handovers()
             || (self.drain.is_none() && context.resources.process.control.drain.load(Ordering::Acquire))
             || context.resources.process.control.reloads.load(Ordering::Acquire) != self.reloads

@@ -10,7 +10,7 @@
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-use crate::engine::service::{Admits, CoreId, GROUPS, Group, Undone};
+use crate::engine::service::{Admits, CoreId, GROUPS, Group, UnprocessedBytes};
 
 /// The depths of both lanes of all cores.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(in crate::engine) struct MailDepths {
 
 impl MailDepths {
     /// Creates empty lanes. Their limits per core and group are in `bounds`.
-    pub(in crate::engine) fn new(cores: usize, bounds: Undone) -> Self {
+    pub(in crate::engine) fn new(cores: usize, bounds: UnprocessedBytes) -> Self {
         Self { ingest: LaneDepths::new(cores, bounds.ingest), fanout: LaneDepths::new(cores, bounds.fanout) }
     }
 }
@@ -49,8 +49,8 @@ impl LaneDepths {
         Some(&self.by_core.get(usize::from(core.0))?.0[group.index()])
     }
 
-    fn level(&self, bytes: usize) -> Admits {
-        Admits::of(bytes, self.bytes_max)
+    fn admission_for_depth(&self, bytes: usize) -> Admits {
+        Admits::for_queue_size(bytes, self.bytes_max)
     }
 
     /// Adds bytes to a core's lane. Any thread may call this.
@@ -62,7 +62,7 @@ impl LaneDepths {
 
     fn mark_if_filling(&self, core: CoreId, group: Group, bytes: usize) {
         let (filling, bit) = (&self.filling[group.index()], 1 << core.0);
-        if self.level(bytes) != Admits::Everything && filling.load(SeqCst) & bit == 0 {
+        if self.admission_for_depth(bytes) != Admits::Everything && filling.load(SeqCst) & bit == 0 {
             filling.fetch_or(bit, SeqCst);
         }
     }
@@ -70,7 +70,7 @@ impl LaneDepths {
     /// Changes a share of the calling core's own lane from `before` to `now` bytes. Returns whether the backpressure
     /// has eased, in which case waiting cores must be woken.
     #[inline]
-    pub(super) fn change(&self, core: CoreId, group: Group, before: usize, now: usize) -> bool {
+    pub(super) fn update_share(&self, core: CoreId, group: Group, before: usize, now: usize) -> bool {
         if now > before {
             self.add(core, group, now - before);
         }
@@ -80,12 +80,13 @@ impl LaneDepths {
     fn subtract(&self, core: CoreId, group: Group, bytes: usize) -> bool {
         let Some(depth) = self.depth(core, group) else { return false };
         let before = depth.fetch_sub(bytes, SeqCst);
-        let (level, filling, bit) = (self.level(before - bytes), &self.filling[group.index()], 1 << core.0);
+        let (level, filling, bit) =
+            (self.admission_for_depth(before - bytes), &self.filling[group.index()], 1 << core.0);
         if level == Admits::Everything && filling.load(SeqCst) & bit != 0 {
             filling.fetch_and(!bit, SeqCst);
             self.mark_if_filling(core, group, depth.load(SeqCst));
         }
-        level > self.level(before)
+        level > self.admission_for_depth(before)
     }
 
     pub(super) fn bytes(&self, core: CoreId, group: Group) -> usize {
@@ -93,16 +94,16 @@ impl LaneDepths {
     }
 
     /// Returns which of the group's publishers may send to a core.
-    pub(in crate::engine) fn room(&self, core: CoreId, group: Group) -> Admits {
-        self.level(self.bytes(core, group))
+    pub(in crate::engine) fn admission(&self, core: CoreId, group: Group) -> Admits {
+        self.admission_for_depth(self.bytes(core, group))
     }
 
-    /// Returns the most restrictive [`Self::room`] of all cores.
+    /// Returns the most restrictive [`Self::admission`] of all cores.
     #[inline]
-    pub(in crate::engine) fn least_room(&self, group: Group) -> Admits {
+    pub(in crate::engine) fn strictest_admission(&self, group: Group) -> Admits {
         let (mut cores, mut least) = (self.filling[group.index()].load(Relaxed), Admits::Everything);
         while cores != 0 {
-            least = least.min(self.room(CoreId(cores.trailing_zeros() as u16), group));
+            least = least.min(self.admission(CoreId(cores.trailing_zeros() as u16), group));
             cores &= cores - 1;
         }
         least
@@ -116,17 +117,17 @@ mod tests {
     const GROUP: Group = Group(1);
 
     #[test]
-    fn least_room_follows_the_fullest_lane() {
+    fn strictest_admission_follows_the_fullest_lane() {
         let (lane, mut state) = (LaneDepths::new(64, 100), 1_u64);
         let mut model = [0; 64];
         for _ in 0..20_000 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let (core, now) = ([0, 7, 63][(state >> 60) as usize % 3], (state >> 32) as usize % 110);
             let before = std::mem::replace(&mut model[core], now);
-            let has_eased = lane.change(CoreId(core as u16), GROUP, before, now);
-            assert_eq!(has_eased, Admits::of(now, 100) > Admits::of(before, 100));
-            assert_eq!(lane.least_room(GROUP), Admits::of(model.into_iter().max().unwrap(), 100));
-            assert_eq!(lane.least_room(Group(0)), Admits::Everything);
+            let has_eased = lane.update_share(CoreId(core as u16), GROUP, before, now);
+            assert_eq!(has_eased, Admits::for_queue_size(now, 100) > Admits::for_queue_size(before, 100));
+            assert_eq!(lane.strictest_admission(GROUP), Admits::for_queue_size(model.into_iter().max().unwrap(), 100));
+            assert_eq!(lane.strictest_admission(Group(0)), Admits::Everything);
         }
     }
 
@@ -137,10 +138,10 @@ mod tests {
             lane.add(CoreId(0), GROUP, 60);
             std::thread::scope(|threads| {
                 threads.spawn(|| lane.add(CoreId(0), GROUP, 70));
-                lane.change(CoreId(0), GROUP, 60, 0);
+                lane.update_share(CoreId(0), GROUP, 60, 0);
             });
-            assert_eq!(lane.least_room(GROUP), Admits::Little);
-            lane.change(CoreId(0), GROUP, 70, 0);
+            assert_eq!(lane.strictest_admission(GROUP), Admits::Little);
+            lane.update_share(CoreId(0), GROUP, 70, 0);
         }
     }
 }

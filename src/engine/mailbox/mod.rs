@@ -4,14 +4,14 @@
 //!   lane is full. Senders on the *fan-out* lane never wait, so cores cannot deadlock.
 //! - Messages from one core to another keep their order within a lane. A core's messages to itself take the same path.
 //! - A lane's depth is its unprocessed bytes. A message counts with its weight at sending until the service has
-//!   received it. After that, only what the service reports counts ([`Mailbox::tell_undone`]). Messages are never
+//!   received it. After that, only what the service reports counts ([`Mailbox::set_unprocessed_bytes`]). Messages are never
 //!   rejected.
 //! - Each core ends each lane once ([`Mailbox::end_ingest`], [`Mailbox::end_fanout`]). Only replies may follow.
 //! - Only a sleeping core is woken. The sleeper sets its flag and then checks its lanes; the sender fills the lane and
 //!   then checks the flag. With a fence on both sides, at least one sees the other.
 
 pub(super) mod depths;
-pub(super) mod post;
+pub(super) mod poster;
 pub(super) mod wakeup;
 
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use mio::Waker;
 use smallvec::SmallVec;
 
 use crate::engine::mailbox::depths::MailDepths;
-use crate::engine::mailbox::wakeup::{Awaited, notify};
-use crate::engine::service::{CoreId, GROUPS, Group, Mail, Undone};
+use crate::engine::mailbox::wakeup::{WakeCondition, notify};
+use crate::engine::service::{CoreId, GROUPS, Group, Mail, UnprocessedBytes};
 
 /// The storage of a batch. An event and its acknowledgement fit without an allocation.
 type InlineMessages<M> = [WeightedMail<M>; 2];
@@ -37,7 +37,7 @@ pub(in crate::engine) struct Inbox {
     sleeping: AtomicBool,
     /// The core has exited.
     ended: AtomicBool,
-    /// The [`Awaited`] bits that the core waits for.
+    /// The [`WakeCondition`] bits that the core waits for.
     awaited: AtomicU8,
     /// An awaited condition has occurred since the core's iteration began.
     notified: AtomicBool,
@@ -55,7 +55,7 @@ impl Inbox {
     }
 
     /// Wakes the core if it sleeps. The caller must first store the data that the core should see.
-    pub(in crate::engine) fn wake(&self) {
+    pub(in crate::engine) fn wake_if_sleeping(&self) {
         fence(Ordering::SeqCst);
         if self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::AcqRel) {
             // Writing to the eventfd fails only for reasons that end the process anyway.
@@ -64,7 +64,7 @@ impl Inbox {
     }
 
     /// Interrupts the core's current or next sleep. Needed for conditions that the core does not check before sleeping.
-    pub(in crate::engine) fn rouse(&self) {
+    pub(in crate::engine) fn force_wake(&self) {
         let _cannot_fail = self.waker.wake();
     }
 
@@ -93,9 +93,9 @@ pub(in crate::engine) struct Mailbox<M> {
     /// The cores that have an unsent batch in either lane, so that sending does not visit the others.
     destinations: Vec<CoreId>,
     /// The group and weight of the last received message, until it is subtracted from its lane's depth.
-    taken: Option<(Group, Undone)>,
+    taken: Option<(Group, UnprocessedBytes)>,
     /// The bytes that the service has reported as unprocessed, by group.
-    undone: [Undone; GROUPS],
+    undone: [UnprocessedBytes; GROUPS],
     depths: Arc<MailDepths>,
 }
 
@@ -150,12 +150,12 @@ pub(in crate::engine) enum MailBatch<M> {
 pub(in crate::engine) type Senders<M> = Arc<[Sender<MailBatch<M>>]>;
 
 /// Creates a connected mailbox for each core. Also returns senders into both lanes, for other threads.
-pub(in crate::engine) fn mailboxes<M: Mail>(
+pub(in crate::engine) fn create_mailboxes<M: Mail>(
     inboxes: &Arc<[Inbox]>,
     depths: &Arc<MailDepths>,
 ) -> (Vec<Mailbox<M>>, [Senders<M>; 2]) {
-    let (to_ingest, ingest) = lanes(inboxes.len());
-    let (to_fanout, fanout) = lanes(inboxes.len());
+    let (to_ingest, ingest) = create_lanes(inboxes.len());
+    let (to_fanout, fanout) = create_lanes(inboxes.len());
     let cores = (0..).map(CoreId);
     let both = ingest.into_iter().zip(fanout);
     let mailboxes = cores.zip(both).map(|(core, (ingest, fanout))| Mailbox {
@@ -165,14 +165,14 @@ pub(in crate::engine) fn mailboxes<M: Mail>(
         fanout,
         destinations: Vec::new(),
         taken: None,
-        undone: [Undone::default(); GROUPS],
+        undone: [UnprocessedBytes::default(); GROUPS],
         depths: Arc::clone(depths),
     });
     (mailboxes.collect(), [to_ingest, to_fanout])
 }
 
 /// Creates one lane for each core. Returns the senders, and each core's end.
-fn lanes<M>(cores: usize) -> (Senders<M>, Vec<MailLane<M>>) {
+fn create_lanes<M>(cores: usize) -> (Senders<M>, Vec<MailLane<M>>) {
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| unbounded()).unzip();
     let outgoing =
         || senders.iter().map(|channel| Outgoing { channel: channel.clone(), filling: SmallVec::new() }).collect();
@@ -193,8 +193,8 @@ impl<M: Mail> Mailbox<M> {
         if usize::from(to.0) < self.inboxes.len() {
             let bytes = mail.weight();
             self.depths.ingest.add(to, mail.group(), bytes);
-            self.note_destination(to);
-            self.ingest.fill(to, WeightedMail { mail, bytes });
+            self.add_destination(to);
+            self.ingest.add_to_batch(to, WeightedMail { mail, bytes });
         }
     }
 
@@ -203,13 +203,13 @@ impl<M: Mail> Mailbox<M> {
         if usize::from(to.0) < self.inboxes.len() {
             let bytes = mail.weight();
             self.depths.fanout.add(to, mail.group(), bytes);
-            self.note_destination(to);
-            self.fanout.fill(to, WeightedMail { mail, bytes });
+            self.add_destination(to);
+            self.fanout.add_to_batch(to, WeightedMail { mail, bytes });
         }
     }
 
     /// Lists `to` for the next dispatch. Call this before adding a message for it.
-    fn note_destination(&mut self, to: CoreId) {
+    fn add_destination(&mut self, to: CoreId) {
         if !self.ingest.has_batch_for(to) && !self.fanout.has_batch_for(to) {
             self.destinations.push(to);
         }
@@ -227,29 +227,29 @@ impl<M: Mail> Mailbox<M> {
     }
 
     /// Sets the bytes that the service has received for `group` but not yet processed.
-    pub(in crate::engine) fn tell_undone(&mut self, group: Group, undone: Undone) {
+    pub(in crate::engine) fn set_unprocessed_bytes(&mut self, group: Group, undone: UnprocessedBytes) {
         let before = std::mem::replace(&mut self.undone[group.index()], undone);
-        self.count(group, before, undone);
+        self.update_depths(group, before, undone);
     }
 
     /// Subtracts the last received message from its lane's depth, now that the service has handled it.
-    fn subtract_taken(&mut self) {
+    fn subtract_handled_mail(&mut self) {
         if let Some((group, taken)) = self.taken.take() {
-            self.count(group, taken, Undone::default());
+            self.update_depths(group, taken, UnprocessedBytes::default());
         }
     }
 
-    fn count(&self, group: Group, before: Undone, now: Undone) {
-        let ingest_eased = self.depths.ingest.change(self.core, group, before.ingest, now.ingest);
-        let fanout_eased = self.depths.fanout.change(self.core, group, before.fanout, now.fanout);
+    fn update_depths(&self, group: Group, before: UnprocessedBytes, now: UnprocessedBytes) {
+        let ingest_eased = self.depths.ingest.update_share(self.core, group, before.ingest, now.ingest);
+        let fanout_eased = self.depths.fanout.update_share(self.core, group, before.fanout, now.fanout);
         if ingest_eased || fanout_eased {
-            notify(&self.inboxes, Awaited::room(group));
+            notify(&self.inboxes, WakeCondition::backpressure_eased(group));
         }
     }
 
     /// Sends all non-empty batches and wakes their receivers.
     pub(in crate::engine) fn dispatch(&mut self) {
-        self.subtract_taken();
+        self.subtract_handled_mail();
         if self.destinations.is_empty() {
             return;
         }
@@ -257,31 +257,31 @@ impl<M: Mail> Mailbox<M> {
             let ingest = self.ingest.dispatch(self.core, to);
             let fanout = self.fanout.dispatch(self.core, to);
             if (ingest || fanout) && to != self.core {
-                self.inboxes[usize::from(to.0)].wake();
+                self.inboxes[usize::from(to.0)].wake_if_sleeping();
             }
         }
     }
 
     pub(in crate::engine) fn next_ingest(&mut self) -> Option<LaneItem<M>> {
-        self.subtract_taken();
+        self.subtract_handled_mail();
         // The caller limits the number of messages, not of batches.
         let next = self.ingest.next(&mut { usize::MAX })?;
-        Some(self.take(next, |bytes| Undone { ingest: bytes, fanout: 0 }))
+        Some(self.receive_item(next, |bytes| UnprocessedBytes { ingest: bytes, fanout: 0 }))
     }
 
     /// Returns the number of unopened batches in the fan-out lane.
-    pub(in crate::engine) fn fanout_batches(&self) -> usize {
+    pub(in crate::engine) fn fanout_batch_count(&self) -> usize {
         self.fanout.incoming.len()
     }
 
     /// Returns the next fan-out item. Opens at most `batches` further batches, and counts them down.
     pub(in crate::engine) fn next_fanout(&mut self, batches: &mut usize) -> Option<LaneItem<M>> {
-        self.subtract_taken();
+        self.subtract_handled_mail();
         let next = self.fanout.next(batches)?;
-        Some(self.take(next, |bytes| Undone { ingest: 0, fanout: bytes }))
+        Some(self.receive_item(next, |bytes| UnprocessedBytes { ingest: 0, fanout: bytes }))
     }
 
-    fn take(&mut self, next: WeightedItem<M>, of_lane: fn(usize) -> Undone) -> LaneItem<M> {
+    fn receive_item(&mut self, next: WeightedItem<M>, of_lane: fn(usize) -> UnprocessedBytes) -> LaneItem<M> {
         match next {
             WeightedItem::End => LaneItem::End,
             WeightedItem::Mail(from, WeightedMail { mail, bytes }) => {
@@ -306,15 +306,15 @@ impl<M: Mail> Mailbox<M> {
     /// Sends the ingest lane's end marker to every core, after all earlier messages.
     pub(in crate::engine) fn end_ingest(&mut self) {
         self.dispatch();
-        self.ingest.end();
-        self.inboxes.iter().for_each(Inbox::wake);
+        self.ingest.send_end_marker();
+        self.inboxes.iter().for_each(Inbox::wake_if_sleeping);
     }
 
     /// Sends the fan-out lane's end marker to every core, after all earlier messages.
     pub(in crate::engine) fn end_fanout(&mut self) {
         self.dispatch();
-        self.fanout.end();
-        self.inboxes.iter().for_each(Inbox::wake);
+        self.fanout.send_end_marker();
+        self.inboxes.iter().for_each(Inbox::wake_if_sleeping);
     }
 }
 
@@ -325,7 +325,7 @@ impl<M> Drop for Mailbox<M> {
 }
 
 impl<M> MailLane<M> {
-    fn fill(&mut self, to: CoreId, mail: WeightedMail<M>) {
+    fn add_to_batch(&mut self, to: CoreId, mail: WeightedMail<M>) {
         if let Some(outgoing) = self.outgoing.get_mut(usize::from(to.0)) {
             outgoing.filling.push(mail);
         }
@@ -363,7 +363,7 @@ impl<M> MailLane<M> {
         self.open.as_ref().is_some_and(|(_, batch)| batch.len() > 0) || !self.incoming.is_empty()
     }
 
-    fn end(&mut self) {
+    fn send_end_marker(&mut self) {
         self.ended = true;
         for outgoing in &self.outgoing {
             let _gone = outgoing.channel.send(MailBatch::End);
@@ -380,9 +380,9 @@ mod tests {
     use super::*;
 
     #[derive(Debug, PartialEq, Eq)]
-    struct Note(usize);
+    struct TestMail(usize);
 
-    impl Mail for Note {
+    impl Mail for TestMail {
         fn weight(&self) -> usize {
             self.0
         }
@@ -394,9 +394,9 @@ mod tests {
 
     /// A message whose weight doubles with each query.
     #[derive(Debug)]
-    struct Growing(Cell<usize>);
+    struct GrowingMail(Cell<usize>);
 
-    impl Mail for Growing {
+    impl Mail for GrowingMail {
         fn weight(&self) -> usize {
             self.0.replace(self.0.get() * 2)
         }
@@ -406,26 +406,30 @@ mod tests {
         }
     }
 
-    fn pair<M: Mail>() -> (Vec<Poll>, Vec<Mailbox<M>>) {
+    fn mailbox_pair<M: Mail>() -> (Vec<Poll>, Vec<Mailbox<M>>) {
         let polls: Vec<Poll> = (0..2).map(|_| Poll::new().unwrap()).collect();
         let inboxes: Arc<[Inbox]> =
             polls.iter().map(|poll| Inbox::new(Waker::new(poll.registry(), Token(0)).unwrap())).collect();
-        (polls, mailboxes(&inboxes, &Arc::new(MailDepths::new(2, Undone { ingest: 1000, fanout: 1000 }))).0)
+        (
+            polls,
+            create_mailboxes(&inboxes, &Arc::new(MailDepths::new(2, UnprocessedBytes { ingest: 1000, fanout: 1000 })))
+                .0,
+        )
     }
 
     const ONE: CoreId = CoreId(1);
 
     #[test]
     fn messages_and_end_marker_arrive_in_order() {
-        let (_polls, mut cores) = pair::<Note>();
-        cores[0].send_ingest(ONE, Note(1));
-        cores[0].send_ingest(ONE, Note(2));
+        let (_polls, mut cores) = mailbox_pair::<TestMail>();
+        cores[0].send_ingest(ONE, TestMail(1));
+        cores[0].send_ingest(ONE, TestMail(2));
         assert_eq!(cores[1].next_ingest(), None, "a batch must not arrive before it is dispatched");
         cores[0].dispatch();
-        cores[0].send_ingest(ONE, Note(3));
+        cores[0].send_ingest(ONE, TestMail(3));
         cores[0].end_ingest();
         for weight in 1..=3 {
-            assert_eq!(cores[1].next_ingest(), Some(LaneItem::Mail(CoreId(0), Note(weight))));
+            assert_eq!(cores[1].next_ingest(), Some(LaneItem::Mail(CoreId(0), TestMail(weight))));
         }
         assert_eq!(cores[1].next_ingest(), Some(LaneItem::End));
         assert_eq!(cores[0].next_ingest(), Some(LaneItem::End), "the end goes to every core");
@@ -433,8 +437,8 @@ mod tests {
 
     #[test]
     fn lane_depth_counts_unprocessed_messages() {
-        let (_polls, mut cores) = pair();
-        cores[0].send_ingest(ONE, Note(100));
+        let (_polls, mut cores) = mailbox_pair();
+        cores[0].send_ingest(ONE, TestMail(100));
         assert_eq!(
             (cores[0].depths.ingest.bytes(CoreId(0), Group(0)), cores[0].depths.ingest.bytes(ONE, Group(0))),
             (0, 100)
@@ -443,36 +447,36 @@ mod tests {
         assert_eq!(cores[0].depths.ingest.bytes(ONE, Group(0)), 100);
         cores[1].next_ingest();
         assert_eq!(cores[0].depths.ingest.bytes(ONE, Group(0)), 100, "a message counts while the service handles it");
-        cores[1].tell_undone(Group(0), Undone { ingest: 90, fanout: 7 });
+        cores[1].set_unprocessed_bytes(Group(0), UnprocessedBytes { ingest: 90, fanout: 7 });
         assert_eq!(cores[1].next_ingest(), None);
         assert_eq!((cores[0].depths.ingest.bytes(ONE, Group(0)), cores[0].depths.fanout.bytes(ONE, Group(0))), (90, 7));
-        cores[1].tell_undone(Group(0), Undone::default());
+        cores[1].set_unprocessed_bytes(Group(0), UnprocessedBytes::default());
         assert_eq!(cores[1].bytes(), 0);
     }
 
     #[test]
     fn later_batches_wait_for_the_next_iteration() {
-        let (_polls, mut cores) = pair();
+        let (_polls, mut cores) = mailbox_pair();
         for batch in [[1, 2], [3, 4]] {
-            batch.into_iter().for_each(|weight| cores[0].send_fanout(ONE, Note(weight)));
+            batch.into_iter().for_each(|weight| cores[0].send_fanout(ONE, TestMail(weight)));
             cores[0].dispatch();
         }
-        let mut batches = cores[1].fanout_batches();
+        let mut batches = cores[1].fanout_batch_count();
         for weight in 1..=4 {
-            assert_eq!(cores[1].next_fanout(&mut batches), Some(LaneItem::Mail(CoreId(0), Note(weight))));
+            assert_eq!(cores[1].next_fanout(&mut batches), Some(LaneItem::Mail(CoreId(0), TestMail(weight))));
             // Messages arrive as fast as they are received.
-            cores[0].send_fanout(ONE, Note(5));
+            cores[0].send_fanout(ONE, TestMail(5));
             cores[0].dispatch();
         }
         assert_eq!(cores[1].next_fanout(&mut batches), None, "later messages should wait for the next iteration");
-        assert!(cores[1].has_mail() && cores[1].fanout_batches() == 4);
+        assert!(cores[1].has_mail() && cores[1].fanout_batch_count() == 4);
     }
 
     #[test]
     fn depth_uses_the_weight_at_sending() {
-        let (_polls, mut cores) = pair();
-        cores[0].send_ingest(ONE, Growing(Cell::new(100)));
-        cores[0].send_fanout(ONE, Growing(Cell::new(100)));
+        let (_polls, mut cores) = mailbox_pair();
+        cores[0].send_ingest(ONE, GrowingMail(Cell::new(100)));
+        cores[0].send_fanout(ONE, GrowingMail(Cell::new(100)));
         cores[0].dispatch();
         assert_eq!(cores[1].bytes(), 200);
         assert!(cores[1].next_ingest().is_some() && cores[1].next_fanout(&mut 1).is_some());
@@ -482,16 +486,16 @@ mod tests {
 
     #[test]
     fn only_a_sleeping_core_is_woken() {
-        let (mut polls, mut cores) = pair();
+        let (mut polls, mut cores) = mailbox_pair();
         let mut events = Events::with_capacity(4);
         let zero = Some(std::time::Duration::ZERO);
-        cores[0].send_fanout(ONE, Note(1));
+        cores[0].send_fanout(ONE, TestMail(1));
         cores[0].dispatch();
         polls[1].poll(&mut events, zero).unwrap();
         assert!(events.is_empty(), "core 1 is awake");
         cores[1].inbox().before_sleep();
         assert!(cores[1].has_mail(), "the check before sleeping should find the message");
-        cores[0].send_fanout(ONE, Note(1));
+        cores[0].send_fanout(ONE, TestMail(1));
         cores[0].dispatch();
         polls[1].poll(&mut events, zero).unwrap();
         assert!(!events.is_empty());

@@ -10,23 +10,23 @@ use crate::engine::service::{GROUPS, Group};
 
 /// A condition that a core can wait for, as one bit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine) struct Awaited(u8);
+pub(in crate::engine) struct WakeCondition(u8);
 
-impl Awaited {
+impl WakeCondition {
     /// Capacity in the receive budget.
     pub(in crate::engine) const RECEIVING: Self = Self(1 << GROUPS);
-    /// The end of a round; see `connections/opening.rs`.
+    /// The end of a round; see `connections/publish_ordering.rs`.
     pub(in crate::engine) const ROUND: Self = Self(2 << GROUPS);
 
     /// Returns the condition that the backpressure of `group` eases.
-    pub(in crate::engine) fn room(group: Group) -> Self {
+    pub(in crate::engine) fn backpressure_eased(group: Group) -> Self {
         Self(1 << group.index())
     }
 }
 
 impl Inbox {
     /// Registers the core for a wakeup. The core must then check the condition once more.
-    pub(in crate::engine) fn wait_for(&self, awaited: Awaited) {
+    pub(in crate::engine) fn wait_for(&self, awaited: WakeCondition) {
         if self.awaited.load(Ordering::Relaxed) & awaited.0 == 0 {
             self.awaited.fetch_or(awaited.0, Ordering::Relaxed);
         }
@@ -48,7 +48,7 @@ impl Inbox {
 }
 
 /// Wakes all cores that wait for `awaited`. The caller must first store the change.
-pub(in crate::engine) fn notify(inboxes: &[Inbox], awaited: Awaited) {
+pub(in crate::engine) fn notify(inboxes: &[Inbox], awaited: WakeCondition) {
     fence(Ordering::SeqCst);
     for inbox in inboxes {
         let waits = |bits: u8| bits & awaited.0 != 0;
@@ -57,14 +57,14 @@ pub(in crate::engine) fn notify(inboxes: &[Inbox], awaited: Awaited) {
         if waits(inbox.awaited.load(Ordering::Relaxed)) && waits(inbox.awaited.fetch_and(!awaited.0, Ordering::SeqCst))
         {
             inbox.notified.store(true, Ordering::SeqCst);
-            inbox.wake();
+            inbox.wake_if_sleeping();
         }
     }
 }
 
 /// Changes a share of `total` from `before` to `now`. Returns whether the level that `allows` computes has risen, in
 /// which case waiting cores must be woken.
-pub(in crate::engine) fn recount<L: PartialOrd>(
+pub(in crate::engine) fn update_share<L: PartialOrd>(
     total: &AtomicUsize,
     before: usize,
     now: usize,
@@ -87,28 +87,28 @@ mod tests {
     use super::*;
     use crate::engine::service::Admits;
 
-    const ROOM: Awaited = Awaited(1);
+    const BACKPRESSURE_EASED: WakeCondition = WakeCondition(1);
 
     #[test]
     fn only_waiting_cores_are_notified_and_only_once() {
         let inbox = || Inbox::new(Waker::new(Poll::new().unwrap().registry(), Token(0)).unwrap());
         let inboxes = [inbox(), inbox(), inbox()];
-        inboxes[0].wait_for(ROOM);
-        inboxes[1].wait_for(Awaited::RECEIVING);
+        inboxes[0].wait_for(BACKPRESSURE_EASED);
+        inboxes[1].wait_for(WakeCondition::RECEIVING);
         let notified = || inboxes.each_ref().map(Inbox::is_notified);
-        notify(&inboxes, ROOM);
+        notify(&inboxes, BACKPRESSURE_EASED);
         assert_eq!(notified(), [true, false, false]);
         inboxes[0].clear_notification();
-        notify(&inboxes, ROOM);
+        notify(&inboxes, BACKPRESSURE_EASED);
         assert_eq!(notified(), [false; 3], "a core that was woken must ask again");
-        notify(&inboxes, Awaited::RECEIVING);
+        notify(&inboxes, WakeCondition::RECEIVING);
         assert_eq!(notified(), [false, true, false]);
     }
 
     #[test]
-    fn recount_reports_a_fall_below_a_threshold() {
+    fn update_share_reports_a_fall_below_a_threshold() {
         let total = AtomicUsize::new(0);
-        let recount = |before, now| recount(&total, before, now, |bytes| Admits::of(bytes, 100));
+        let recount = |before, now| update_share(&total, before, now, |bytes| Admits::for_queue_size(bytes, 100));
         assert!(!recount(0, 120) && !recount(20, 10) && !recount(10, 10));
         assert!(recount(20, 0), "the total fell from 110 to below the limit");
         assert!(!recount(40, 0), "the admission level did not change");

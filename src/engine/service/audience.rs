@@ -17,7 +17,7 @@ impl Audience {
     /// All sizes, in the order in which they are written.
     pub(crate) const ALL: [Self; 3] = [Self::Small, Self::Medium, Self::Large];
 
-    pub(crate) const fn of(consumers: usize) -> Self {
+    pub(crate) const fn for_consumer_count(consumers: usize) -> Self {
         match consumers {
             0..=16 => Self::Small,
             17..=256 => Self::Medium,
@@ -29,7 +29,7 @@ impl Audience {
 /// Runs `push`, which queues an event that has this many `consumers` on the core.
 #[inline]
 pub(crate) fn with_audience(out: &mut dyn Outbox, consumers: usize, push: impl FnOnce(&mut dyn Outbox)) {
-    let is_default = Audience::of(consumers) == Audience::default();
+    let is_default = Audience::for_consumer_count(consumers) == Audience::default();
     if !is_default {
         out.set_audience(consumers);
     }

@@ -36,7 +36,7 @@ pub(super) fn output_bytes(socket: BorrowedFd<'_>) -> Option<u32> {
 
 /// Returns the time since a TCP peer's last acknowledgement if it has missed a retransmission or a window probe, and
 /// zero otherwise.
-pub(super) fn unanswered_time(socket: BorrowedFd<'_>) -> Option<Duration> {
+pub(super) fn unacknowledged_time(socket: BorrowedFd<'_>) -> Option<Duration> {
     let info: [u32; LAST_ACK_RECEIVED + 1] = read_option(socket, SocketOption::TcpInfo)?;
     let [_state, _congestion_state, retransmissions, window_probes] = info[0].to_ne_bytes();
     // The latest of either may still be on its way.

@@ -28,7 +28,12 @@ pub(in crate::engine) struct ProxyPolicy {
 impl ProxyPolicy {
     /// Logs the cause if `input`, which was refused as HTTP or TLS, starts with a header.
     #[cold]
-    pub(in crate::engine) fn explain_refusal(&self, input: &[u8], peer: impl FnOnce() -> Option<SocketAddr>, now: Now) {
+    pub(in crate::engine) fn log_unexpected_header(
+        &self,
+        input: &[u8],
+        peer: impl FnOnce() -> Option<SocketAddr>,
+        now: Now,
+    ) {
         // The HTTP parser may have skipped the empty lines with which version 2 begins.
         if input.starts_with(V1_PREFIX) || input.trim_ascii_start().starts_with(v2::PROTOCOL_PREFIX.trim_ascii_start())
         {

@@ -43,7 +43,7 @@ enum TlsStage {
 
 impl TlsSession {
     pub(in crate::engine) fn new(config: Arc<ServerConfig>) -> io::Result<Self> {
-        let connection = UnbufferedServerConnection::new(config).map_err(invalid)?;
+        let connection = UnbufferedServerConnection::new(config).map_err(invalid_data_error)?;
         Ok(Self { connection, partial: Vec::new(), unsent: Vec::new(), stage: TlsStage::Fresh, peer_closed: false })
     }
 
@@ -65,7 +65,7 @@ impl TlsSession {
     }
 
     /// Returns the bytes that the next input to [`Self::decrypt`] must start with.
-    pub(in crate::engine) fn partial(&self) -> &[u8] {
+    pub(in crate::engine) fn partial_input(&self) -> &[u8] {
         &self.partial
     }
 
@@ -78,16 +78,16 @@ impl TlsSession {
     /// and alerts are added to [`Self::unsent`].
     pub(in crate::engine) fn decrypt(&mut self, input: &mut [u8], plaintext: &mut Vec<u8>) -> io::Result<()> {
         if self.stage == TlsStage::Failed {
-            return Err(invalid("the TLS session is unusable after an earlier error"));
+            return Err(invalid_data_error("the TLS session is unusable after an earlier error"));
         }
-        let result = self.process(input, plaintext);
+        let result = self.process_records(input, plaintext);
         if result.is_err() {
             self.stage = TlsStage::Failed;
             // rustls hands out a queued alert before it looks at any input.
             while self.connection.wants_write()
                 && let Ok(ConnectionState::EncodeTlsData(alert)) = self.connection.process_tls_records(&mut []).state
             {
-                append(alert, &mut self.unsent)?;
+                append_record(alert, &mut self.unsent)?;
             }
         } else if self.is_handshaking() {
             self.stage = if self.connection.is_handshaking() { TlsStage::Handshake } else { TlsStage::Open };
@@ -95,45 +95,45 @@ impl TlsSession {
         result
     }
 
-    fn process(&mut self, mut input: &mut [u8], plaintext: &mut Vec<u8>) -> io::Result<()> {
+    fn process_records(&mut self, mut input: &mut [u8], plaintext: &mut Vec<u8>) -> io::Result<()> {
         let mut needs_input = false;
         while !needs_input {
             let UnbufferedStatus { mut discard, state } = self.connection.process_tls_records(input);
-            match state.map_err(invalid)? {
+            match state.map_err(invalid_data_error)? {
                 ConnectionState::ReadTraffic(mut traffic) => {
-                    while let Some(record) = traffic.next_record().transpose().map_err(invalid)? {
+                    while let Some(record) = traffic.next_record().transpose().map_err(invalid_data_error)? {
                         discard += record.discard;
                         plaintext.extend_from_slice(record.payload);
                     }
                 }
-                ConnectionState::EncodeTlsData(record) => append(record, &mut self.unsent)?,
+                ConnectionState::EncodeTlsData(record) => append_record(record, &mut self.unsent)?,
                 ConnectionState::TransmitTlsData(records) => records.done(),
                 ConnectionState::PeerClosed => self.peer_closed = true,
                 ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_) | ConnectionState::Closed => {
                     needs_input = true;
                 }
-                _ => return Err(invalid("TLS early data is not accepted")),
+                _ => return Err(invalid_data_error("TLS early data is not accepted")),
             }
             input = input.get_mut(discard..).unwrap_or_default();
         }
         // Input after `close_notify` is ignored (RFC 8446, section 6.1).
         let rest = if self.peer_closed { &[] } else { &*input };
         if rest.len() > RECORD_BYTES_MAX {
-            return Err(invalid("a TLS handshake message is larger than 18 KiB"));
+            return Err(invalid_data_error("a TLS handshake message is larger than 18 KiB"));
         }
         self.partial = rest.to_vec();
         Ok(())
     }
 
     /// Encrypts `plaintext` into `out`, which must be [`OVERHEAD_BYTES_MAX`] longer, and returns the ciphertext's
-    /// length. Ciphertext that the socket does not accept must be passed to [`Self::keep`].
+    /// length. Ciphertext that the socket does not accept must be passed to [`Self::store_unsent`].
     pub(in crate::engine) fn encrypt(&mut self, plaintext: &[u8], out: &mut [u8]) -> io::Result<usize> {
         debug_assert!(self.unsent.is_empty(), "TLS records must be written in order");
-        self.writer()?.encrypt(plaintext, out).map_err(invalid)
+        self.writer()?.encrypt(plaintext, out).map_err(invalid_data_error)
     }
 
     /// Stores ciphertext that the socket did not take.
-    pub(in crate::engine) fn keep(&mut self, ciphertext: &[u8]) {
+    pub(in crate::engine) fn store_unsent(&mut self, ciphertext: &[u8]) {
         self.unsent.extend_from_slice(ciphertext);
     }
 
@@ -147,8 +147,10 @@ impl TlsSession {
     /// Adds `close_notify` to [`Self::unsent`] if the session is open.
     pub(in crate::engine) fn close(&mut self) {
         let mut alert = [0; OVERHEAD_BYTES_MAX];
-        if let Ok(len) = self.writer().and_then(|mut writer| writer.queue_close_notify(&mut alert).map_err(invalid)) {
-            self.keep(&alert[..len]);
+        if let Ok(len) =
+            self.writer().and_then(|mut writer| writer.queue_close_notify(&mut alert).map_err(invalid_data_error))
+        {
+            self.store_unsent(&alert[..len]);
             self.stage = TlsStage::Closed;
         }
     }
@@ -172,16 +174,16 @@ impl fmt::Debug for TlsSession {
 }
 
 /// Appends a record that rustls wants to send.
-fn append(mut record: EncodeTlsData<'_, ServerConnectionData>, out: &mut Vec<u8>) -> io::Result<()> {
+fn append_record(mut record: EncodeTlsData<'_, ServerConnectionData>, out: &mut Vec<u8>) -> io::Result<()> {
     // An empty buffer is the only way to ask for the size.
     if let Err(EncodeError::InsufficientSize(size)) = record.encode(&mut []) {
         let start = out.len();
         out.resize(start + size.required_size, 0);
-        record.encode(&mut out[start..]).map_err(invalid)?;
+        record.encode(&mut out[start..]).map_err(invalid_data_error)?;
     }
     Ok(())
 }
 
-fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+fn invalid_data_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

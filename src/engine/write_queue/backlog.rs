@@ -39,11 +39,11 @@ impl Backlog {
         self.bytes
     }
 
-    pub(super) const fn encrypted(&self) -> usize {
+    pub(super) const fn encoded_bytes(&self) -> usize {
         self.encrypted
     }
 
-    pub(super) const fn set_encrypted(&mut self, bytes: usize) {
+    pub(super) const fn set_encoded_bytes(&mut self, bytes: usize) {
         self.encrypted = bytes;
     }
 
@@ -53,7 +53,7 @@ impl Backlog {
     }
 
     /// Appends a copy of a piece.
-    pub(super) fn copy(&mut self, bytes: &[u8], mark: u64) {
+    pub(super) fn push_copy(&mut self, bytes: &[u8], mark: u64) {
         if self.spans.back().is_none_or(|last| last.bytes.len() + bytes.len() > SPAN_BYTES) {
             self.spans.push_back(BacklogSpan::default());
         }
@@ -65,7 +65,7 @@ impl Backlog {
     }
 
     /// Appends the first `len` of `bytes` as a piece, without copying.
-    pub(super) fn take_over(&mut self, mut bytes: Vec<u8>, len: u32, mark: u64) {
+    pub(super) fn push_owned(&mut self, mut bytes: Vec<u8>, len: u32, mark: u64) {
         bytes.truncate(len as usize);
         self.bytes += len as usize;
         let pieces = VecDeque::from([QueuedPiece { len, mark }]);

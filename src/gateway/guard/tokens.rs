@@ -8,29 +8,29 @@ use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
-use crate::auth::jwt::{TokenFault, is_jwt};
+use crate::auth::jwt::{TokenError, is_jwt};
 use crate::auth::policy::{AccessPolicy, ScopedToken};
 use crate::auth::verifier::VerifyQueue;
 use crate::auth::{Authority, Verification, VerifyJob};
 use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::ops::auth::{TokenHash, hash};
 use crate::ops::metrics::TokenRefusal;
-use crate::protocol::moment::milliseconds;
+use crate::protocol::moment::unix_millis;
 
 /// The maximum total bytes of the JWTs and grants that a core caches. The cache is emptied when an entry would exceed
 /// it.
 const CACHE_BYTES_MAX: usize = 1 << 20;
-const UNKNOWN: TokenFault = TokenFault::Invalid(TokenRefusal::Unknown, "the token is unknown");
+const UNKNOWN: TokenError = TokenError::Invalid(TokenRefusal::Unknown, "the token is unknown");
 
 /// The authentication state that the gateways of all cores share.
-pub(crate) struct AuthLink {
+pub(crate) struct SharedAuth {
     pub(crate) authority: Arc<Authority>,
     /// The JWT verifier's queue. It is set before any policy that accepts JWTs takes effect.
     pub(crate) verifier: OnceLock<VerifyQueue>,
     pub(crate) wake: Box<dyn Fn(CoreId) + Send + Sync>,
 }
 
-impl fmt::Debug for AuthLink {
+impl fmt::Debug for SharedAuth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AuthLink").finish_non_exhaustive()
     }
@@ -48,7 +48,7 @@ pub(in crate::gateway) struct DeferredToken {
 /// One core's copy of the policy, its cache and its deferred requests.
 #[derive(Debug)]
 pub(super) struct TokenResolver {
-    link: Arc<AuthLink>,
+    link: Arc<SharedAuth>,
     version: u64,
     policy: Arc<AccessPolicy>,
     cache: HashMap<TokenHash, Arc<ScopedToken>>,
@@ -62,8 +62,8 @@ pub(super) struct TokenResolver {
 }
 
 impl TokenResolver {
-    pub(super) fn new(link: Arc<AuthLink>) -> Self {
-        let (version, policy) = (link.authority.version(), link.authority.policy());
+    pub(super) fn new(link: Arc<SharedAuth>) -> Self {
+        let (version, policy) = (link.authority.policy_version(), link.authority.policy());
         let (reply_to, results) = unbounded();
         Self {
             link,
@@ -80,7 +80,7 @@ impl TokenResolver {
 
     /// Returns the newest policy and its version.
     pub(super) fn policy(&mut self) -> (&AccessPolicy, u64) {
-        let version = self.link.authority.version();
+        let version = self.link.authority.policy_version();
         if version != self.version {
             (self.version, self.policy) = (version, self.link.authority.policy());
             self.clear_cache();
@@ -94,25 +94,25 @@ impl TokenResolver {
         let hash = hash(text);
         self.last_hash = Some(hash);
         let deferred = self.deferred.remove(&conn).filter(|deferred| deferred.hash == hash);
-        let found = match (self.policy.named(&hash).or_else(|| self.cache.get(&hash)), deferred) {
+        let found = match (self.policy.find_named_token(&hash).or_else(|| self.cache.get(&hash)), deferred) {
             (Some(token), _) => Ok(Arc::clone(token)),
             // A result from before a policy change may have outdated grants, so the token is verified again.
             (None, Some(DeferredToken { version, result: Some(result), .. })) if version == self.version => {
-                result.inspect(|token| self.remember(hash, text.len() + token.grant_bytes(), token))
+                result.inspect(|token| self.cache_token(hash, text.len() + token.grant_bytes(), token))
             }
             _ if accepts_jwts && is_jwt(text) => return self.defer(out, conn, text, hash),
             _ => Err(UNKNOWN),
         };
         Some(found.and_then(|token| {
-            let checked = self.policy.check(&token, milliseconds(out.time_of_day()));
-            checked.map(|()| token).map_err(TokenFault::from)
+            let checked = self.policy.check_still_valid(&token, unix_millis(out.time_of_day()));
+            checked.map(|()| token).map_err(TokenError::from)
         }))
     }
 
     fn defer(&mut self, out: &dyn Outbox, conn: ConnId, text: &[u8], hash: TokenHash) -> Option<Verification> {
         let Some(verifier) = self.link.verifier.get() else { return Some(Err(UNKNOWN)) };
         let (link, reply_to, core) = (Arc::clone(&self.link), self.reply_to.clone(), out.core());
-        link.authority.usage.principals.note_time(out.now());
+        link.authority.usage.principals.set_current_time(out.now());
         let reply = Box::new(move |result| {
             if reply_to.send((conn, result)).is_ok() {
                 (link.wake)(core);
@@ -124,7 +124,7 @@ impl TokenResolver {
     }
 
     /// Resumes the connections whose tokens have been verified.
-    pub(super) fn take_results(&mut self, out: &mut dyn Outbox) {
+    pub(super) fn resume_verified_requests(&mut self, out: &mut dyn Outbox) {
         for (conn, result) in self.results.try_iter() {
             if let Some(deferred) = self.deferred.get_mut(&conn) {
                 deferred.result = Some(result);
@@ -134,21 +134,24 @@ impl TokenResolver {
     }
 
     /// Keeps `token`, which [`Self::resolve`] has just returned, for the connection's next call of that function.
-    pub(super) fn keep_last(&mut self, conn: ConnId, token: &Arc<ScopedToken>) {
+    pub(super) fn keep_for_next_resolve(&mut self, conn: ConnId, token: &Arc<ScopedToken>) {
         if let Some(hash) = self.last_hash {
-            self.adopt(conn, DeferredToken { hash, version: self.version, result: Some(Ok(Arc::clone(token))) });
+            self.insert_deferred(
+                conn,
+                DeferredToken { hash, version: self.version, result: Some(Ok(Arc::clone(token))) },
+            );
         }
     }
 
-    pub(super) fn adopt(&mut self, conn: ConnId, token: DeferredToken) {
+    pub(super) fn insert_deferred(&mut self, conn: ConnId, token: DeferredToken) {
         self.deferred.insert(conn, token);
     }
 
-    pub(super) fn forget(&mut self, conn: ConnId) -> Option<DeferredToken> {
+    pub(super) fn remove_deferred(&mut self, conn: ConnId) -> Option<DeferredToken> {
         self.deferred.remove(&conn)
     }
 
-    fn remember(&mut self, hash: TokenHash, bytes: usize, token: &Arc<ScopedToken>) {
+    fn cache_token(&mut self, hash: TokenHash, bytes: usize, token: &Arc<ScopedToken>) {
         if self.cached_bytes + bytes > CACHE_BYTES_MAX {
             self.clear_cache();
         }

@@ -39,7 +39,7 @@ struct ApiDocument {
 pub(super) fn build(fragments: &[&str], disabled: Option<&str>, routes: impl Iterator<Item = ServedRoute>) -> Vec<u8> {
     let disabled = disabled.map(ApiFragment::parse);
     let is_disabled = |route: &ServedRoute| {
-        disabled.as_ref().is_some_and(|fragment| fragment.describe(route.pattern, route.method).is_some())
+        disabled.as_ref().is_some_and(|fragment| fragment.find_operation(route.pattern, route.method).is_some())
     };
     let mut routes: Vec<_> = routes.filter(|route| !is_disabled(route)).collect();
     let mut document = ApiDocument { openapi: "3.1.0", ..ApiDocument::default() };
@@ -60,7 +60,7 @@ impl ApiDocument {
         let route_count = routes.len();
         let mut remaining = Vec::new();
         for route in routes {
-            match fragment.describe(route.pattern, route.method) {
+            match fragment.find_operation(route.pattern, route.method) {
                 Some((template, operation)) => self.add_operation(template, &route, operation),
                 None => remaining.push(route),
             }
@@ -78,8 +78,8 @@ impl ApiDocument {
     fn add_operation(&mut self, template: String, route: &ServedRoute, mut operation: ApiOperation) {
         let is_token_optional = operation.security.iter().any(SecurityRequirement::is_empty);
         if let Some(rule) = route.token.filter(|rule| rule.is_required || is_token_optional) {
-            operation.security.push(requirement(HEADER_SCHEME));
-            operation.security.extend(rule.allows_query.then(|| requirement(QUERY_SCHEME)));
+            operation.security.push(security_requirement(HEADER_SCHEME));
+            operation.security.extend(rule.allows_query.then(|| security_requirement(QUERY_SCHEME)));
         }
         if operation.security.is_empty() || is_token_optional {
             operation.responses.remove("401");
@@ -96,6 +96,6 @@ impl ApiDocument {
     }
 }
 
-fn requirement(scheme: &str) -> SecurityRequirement {
+fn security_requirement(scheme: &str) -> SecurityRequirement {
     SecurityRequirement::from([(scheme.to_owned(), Vec::new())])
 }

@@ -50,7 +50,7 @@ impl ApiFragment {
     }
 
     /// Returns the path template and the operation that describe a route, if this fragment has them.
-    pub(super) fn describe(&self, pattern: &str, method: &str) -> Option<(String, ApiOperation)> {
+    pub(super) fn find_operation(&self, pattern: &str, method: &str) -> Option<(String, ApiOperation)> {
         let (template, operations) = self.paths.iter().find(|(template, _)| route_pattern(template) == pattern)?;
         let is_head = method == "HEAD";
         let written_method = if is_head { "get".to_owned() } else { method.to_ascii_lowercase() };

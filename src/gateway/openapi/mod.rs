@@ -15,7 +15,7 @@ use crate::engine::service::Response;
 use crate::ops::metrics;
 use crate::protocol::Protocol;
 use crate::protocol::routes::{Auth, Path};
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 
 use document::{ServedRoute, TokenRule};
 
@@ -77,12 +77,12 @@ impl ApiDescription {
 
 impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Makes the gateway serve `/openapi.json`.
-    pub(crate) fn with_description(self, listener: DescribedListener) -> Self {
+    pub(crate) fn with_openapi(self, listener: DescribedListener) -> Self {
         Self { description: Some(Box::new(ApiDescription { listener, json: OnceLock::new() })), ..self }
     }
 
     /// Returns the route table of `/openapi.json`. The gateway searches it last, so it hides and slows no other route.
-    pub(super) fn description_route(&self) -> &'static [Path<OwnEndpoint>] {
+    pub(super) fn openapi_route(&self) -> &'static [Path<OwnEndpoint>] {
         match self.description.as_ref().map(|description| description.listener) {
             None => &[],
             Some(DescribedListener::Main) => PUBLIC_ROUTE,
@@ -92,26 +92,26 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     /// Responds with the description.
     #[cold]
-    pub(super) fn description_response(&self) -> Response {
+    pub(super) fn openapi_response(&self) -> Response {
         let description = self.description.as_ref().expect("the route exists only with a description");
-        let json = description.json.get_or_init(|| self.build_description(description.listener));
+        let json = description.json.get_or_init(|| self.build_openapi_document(description.listener));
         json_response(200, vec![("cache-control", Cow::Borrowed("no-cache"))], json.clone())
     }
 
-    fn build_description(&self, listener: DescribedListener) -> Vec<u8> {
+    fn build_openapi_document(&self, listener: DescribedListener) -> Vec<u8> {
         let (first, second, third) = self.protocols.route_tables();
         let served = self
-            .served(routes::paths(self.config.exposition.is_some()))
-            .chain(self.served(first))
-            .chain(self.served(second))
-            .chain(self.served(third))
-            .chain(self.served(if self.config.page { page::PATHS } else { &[] }))
-            .chain(self.served(self.description_route()));
+            .served_routes(routes::route_table(self.config.exposition.is_some()))
+            .chain(self.served_routes(first))
+            .chain(self.served_routes(second))
+            .chain(self.served_routes(third))
+            .chain(self.served_routes(if self.config.page { page::PATHS } else { &[] }))
+            .chain(self.served_routes(self.openapi_route()));
         document::build(listener.fragments(), listener.disabled_fragment(), served)
     }
 
     /// Lists each method of each path of a route table.
-    fn served<E>(&self, table: &'static [Path<E>]) -> impl Iterator<Item = ServedRoute> {
+    fn served_routes<E>(&self, table: &'static [Path<E>]) -> impl Iterator<Item = ServedRoute> {
         table.iter().flat_map(move |&Path { pattern, methods, .. }| {
             methods.iter().map(move |&(method, auth, _)| ServedRoute {
                 pattern,

@@ -140,7 +140,7 @@ fn accepts_html(accept: &[u8]) -> bool {
 }
 
 /// Returns the requested file, or 304 if the browser's copy is current.
-pub(super) fn response(head: &RequestHead<'_>) -> Response {
+pub(super) fn file_response(head: &RequestHead<'_>) -> Response {
     let file: &'static BrowserFile = if Target::parse(head.target).path == CLIENT_PATH { &CLIENT } else { &PAGE };
     let fields = file.headers.iter().map(|(name, value)| (*name, Cow::Borrowed(value.as_str()))).collect();
     // A compressing proxy turns the ETag into a weak one, which also matches.

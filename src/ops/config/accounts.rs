@@ -46,7 +46,7 @@ pub enum AccountCommand {
 }
 
 impl AccountCommand {
-    pub(super) fn read(noun: &str, verb: &str, mut args: ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(noun: &str, verb: &str, mut args: ArgMatches) -> Option<Self> {
         let mut operand = |name| args.remove_one::<String>(name);
         Some(match (noun, verb) {
             ("account", "add") => Self::Add(operand("name")?),
@@ -99,7 +99,7 @@ pub(super) fn commands() -> [Command; 4] {
         ]),
         noun("token", "Issue, list and revoke user tokens", "token issue ann").subcommands([
             command("issue", "Create a token and print its id and secret", "token issue ann --expires-in 30d")
-                .args([name(), expiry()]),
+                .args([name(), expires_in_argument()]),
             command("list", "List an account's valid tokens", "token list ann").arg(name()),
             command("revoke", "Revoke a token and disconnect its devices", "token revoke \"$id\"").arg(id()),
         ]),
@@ -107,7 +107,7 @@ pub(super) fn commands() -> [Command; 4] {
             command("issue", "Create a key and print its id and secret", "key issue ann --scopes read,write").args([
                 name(),
                 scopes,
-                expiry(),
+                expires_in_argument(),
             ]),
             command("list", "List an account's valid keys", "key list ann").arg(name()),
             command("revoke", "Revoke a key and disconnect its devices", "key revoke \"$id\"").arg(id()),
@@ -121,7 +121,7 @@ fn command(name: &'static str, about: &'static str, example: &str) -> Command {
     Command::new(name).about(about).after_help(format!("Example:\n  aep-relay {example}\n\n{AFTER_HELP}"))
 }
 
-fn expiry() -> Arg {
+fn expires_in_argument() -> Arg {
     let duration = |text: &str| text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
     Arg::new("expires-in")
         .long("expires-in")

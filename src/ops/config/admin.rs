@@ -34,13 +34,13 @@ pub(super) fn resolve(
     relay_token: Option<&Token>,
     relay_port: Option<u16>,
 ) -> Result<(Option<AdminSettings>, Option<Token>, Source), ConfigError> {
-    let address = address(settings)?;
+    let address = resolve_address(settings)?;
     let (token, source) = token::resolve(settings, "AEP_ADMIN_TOKEN", "admin-token-file")?;
-    let hosts = settings.parsed("admin-hosts", Hosts::ACCEPTED, Hosts::parse)?;
-    let capture = settings.parsed("admin-capture", "none, metadata, redacted or full", |text| {
+    let hosts = settings.parse_with("admin-hosts", Hosts::ACCEPTED, Hosts::parse)?;
+    let capture = settings.parse_with("admin-capture", "none, metadata, redacted or full", |text| {
         CAPTURES.into_iter().find(|capture| capture.eq_ignore_ascii_case(text))
     })?;
-    let connections_max = settings.count("admin-connections", CONNECTIONS_DEFAULT, 1..=CONNECTIONS_MAX)?;
+    let connections_max = settings.read_count("admin-connections", CONNECTIONS_DEFAULT, 1..=CONNECTIONS_MAX)?;
     let Some(address) = address else { return Ok((None, token, source)) };
     if let ListenAddress::Inet(address) = &address
         && address.port() != 0
@@ -64,13 +64,13 @@ pub(super) fn resolve(
         ListenAddress::Inet(address) => address.ip(),
         ListenAddress::Unix(_) => Ipv4Addr::LOCALHOST.into(),
     };
-    let hosts = hosts.unwrap_or_default().and("localhost").and_listener(ip);
+    let hosts = hosts.unwrap_or_default().with_host("localhost").with_listener_address(ip);
     let capture = capture.unwrap_or("metadata");
     Ok((Some(AdminSettings { address, connections_max, hosts, capture }), token, source))
 }
 
-pub(super) fn address(settings: &Settings<'_>) -> Result<Option<ListenAddress>, ConfigError> {
-    settings.parsed("admin", ADDRESS_ACCEPTED, parse_address)
+pub(super) fn resolve_address(settings: &Settings<'_>) -> Result<Option<ListenAddress>, ConfigError> {
+    settings.parse_with("admin", ADDRESS_ACCEPTED, parse_address)
 }
 
 fn parse_address(text: &str) -> Option<ListenAddress> {

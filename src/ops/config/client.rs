@@ -40,11 +40,11 @@ pub struct ClientCommand {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClientAction {
     /// Follows events.
-    Tail(TailWish),
+    Tail(TailArgs),
     /// Publishes events.
-    Publish(Publication),
+    Publish(PublishArgs),
     /// Sends a command to a session's agent.
-    Send(Steering),
+    Send(SendArgs),
     /// Lists agents and their sessions.
     Roster,
     /// Tests the relay end to end.
@@ -58,7 +58,7 @@ pub enum ClientAction {
 
 /// The arguments of `tail`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TailWish {
+pub struct TailArgs {
     /// The accepted values of `session`, `type` and `agent`.
     pub having: Vec<(&'static str, Vec<String>)>,
     /// The lowest severity to show.
@@ -79,9 +79,9 @@ pub struct TailWish {
     pub raw: bool,
 }
 
-impl TailWish {
+impl TailArgs {
     /// Returns the arguments that select events, for a command that shares only those with `tail`.
-    pub(crate) const fn selecting(
+    pub(crate) const fn with_selection(
         having: Vec<(&'static str, Vec<String>)>,
         filter: Option<String>,
         capture: Option<String>,
@@ -104,7 +104,7 @@ pub enum TailFrom {
 
 /// The arguments of `pub`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Publication {
+pub enum PublishArgs {
     /// Complete JSON events.
     Lines {
         /// The input file, or `None` for standard input.
@@ -127,7 +127,7 @@ pub enum Publication {
 
 /// The arguments of `send`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Steering {
+pub struct SendArgs {
     /// The session.
     pub session: String,
     /// The command's type.
@@ -142,15 +142,15 @@ pub struct Steering {
 
 impl ClientCommand {
     /// Returns `None` if `name` is not a client subcommand.
-    pub(super) fn read(name: &str, args: &mut ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(name: &str, args: &mut ArgMatches) -> Option<Self> {
         let action = match name {
             "tail" => ClientAction::Tail(tail_args(args)),
-            "pub" => ClientAction::Publish(publication(args)),
-            "send" => ClientAction::Send(Steering {
+            "pub" => ClientAction::Publish(publish_args(args)),
+            "send" => ClientAction::Send(SendArgs {
                 session: args.remove_one("session")?,
                 kind: args.remove_one("type")?,
-                attributes: attributes(args, &["run", "subject", "cause"]),
-                data: args.remove_one("data").or_else(|| answer(args)),
+                attributes: take_attributes(args, &["run", "subject", "cause"]),
+                data: args.remove_one("data").or_else(|| answer_payload(args)),
                 wait: args.remove_one("wait")?,
             }),
             "roster" => ClientAction::Roster,
@@ -182,24 +182,24 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
 }
 
 /// Builds the payload of an answer from `--option` and `--text`, if either is given.
-fn answer(args: &mut ArgMatches) -> Option<String> {
+fn answer_payload(args: &mut ArgMatches) -> Option<String> {
     #[derive(Serialize)]
-    struct Payload {
+    struct AnswerPayload {
         answer: BTreeMap<&'static str, String>,
     }
-    let payload = Payload { answer: attributes(args, &["option", "text"]).into_iter().collect() };
+    let payload = AnswerPayload { answer: take_attributes(args, &["option", "text"]).into_iter().collect() };
     simd_json::to_string(&payload).ok().filter(|_| !payload.answer.is_empty())
 }
 
 /// Expands a short command name. Refuses any type that a relay would not route to an agent.
-fn command_type(text: &str) -> Result<String, &'static str> {
+fn parse_command_type(text: &str) -> Result<String, &'static str> {
     let standard = COMMAND_TYPES.into_iter().find(|kind| *kind == text || kind.ends_with(&format!(".{text}")));
     let is_vendor = matches!(text.split('.').collect::<Vec<_>>()[..], ["x", _, "control", _, ..]);
     let kind = standard.or(is_vendor.then_some(text)).map(str::to_owned);
     kind.ok_or("expected cancel, pause, resume, respond or x.VENDOR.control.NAME; use `pub` for other events")
 }
 
-fn tail_args(args: &mut ArgMatches) -> TailWish {
+fn tail_args(args: &mut ArgMatches) -> TailArgs {
     let having = ["session", "type", "agent"].into_iter().filter_map(|name| {
         let values = args.remove_many(name)?.collect();
         Some((name, values))
@@ -211,7 +211,7 @@ fn tail_args(args: &mut ArgMatches) -> TailWish {
         TailFrom::Latest | TailFrom::All => None,
     });
     let positions: Vec<_> = positions.flatten().collect();
-    TailWish {
+    TailArgs {
         having,
         severity: args.remove_one("severity"),
         filter: args.remove_one("filter"),
@@ -227,25 +227,25 @@ fn tail_args(args: &mut ArgMatches) -> TailWish {
     }
 }
 
-fn publication(args: &mut ArgMatches) -> Publication {
+fn publish_args(args: &mut ArgMatches) -> PublishArgs {
     let Some(kind) = args.remove_one("type") else {
         let file = args.remove_one::<PathBuf>("file").filter(|file| file.as_os_str() != "-");
-        return Publication::Lines { file, rate: args.remove_one("rate") };
+        return PublishArgs::Lines { file, rate: args.remove_one("rate") };
     };
-    Publication::Event {
+    PublishArgs::Event {
         kind,
         agent: args.remove_one("agent").unwrap_or_else(|| "aep-relay".to_owned()),
-        attributes: attributes(args, &["session", "severity"]),
+        attributes: take_attributes(args, &["session", "severity"]),
         data: args.remove_one("data"),
     }
 }
 
-pub(super) fn attributes(args: &mut ArgMatches, names: &[&'static str]) -> Vec<(&'static str, String)> {
+pub(super) fn take_attributes(args: &mut ArgMatches, names: &[&'static str]) -> Vec<(&'static str, String)> {
     names.iter().filter_map(|name| Some((*name, args.remove_one(name)?))).collect()
 }
 
 /// Parses `all`, `latest` or `SESSION:EPOCH:SEQ`. The session may contain colons.
-fn from(text: &str) -> Result<TailFrom, &'static str> {
+fn parse_tail_from(text: &str) -> Result<TailFrom, &'static str> {
     let position = || {
         let mut parts = text.rsplitn(3, ':');
         let (seq, epoch) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
@@ -260,7 +260,7 @@ fn from(text: &str) -> Result<TailFrom, &'static str> {
 }
 
 fn base_command(name: &'static str, about: &'static str) -> Command {
-    let color = flag("no-color", "Disable colours").env("NO_COLOR").hide_env(true);
+    let color = switch_argument("no-color", "Disable colours").env("NO_COLOR").hide_env(true);
     Command::new(name).about(about).args([json_flag(), color.value_parser(FalseyValueParser::new())])
 }
 
@@ -271,21 +271,25 @@ pub(super) fn client_command(name: &'static str, about: &'static str, examples: 
 
 pub(super) fn commands() -> [Command; 5] {
     [
-        tail(client_command("tail", "Print events as they arrive", TAIL_EXAMPLES)),
-        publish(client_command("pub", "Publish events from a file, standard input or flags", PUB_EXAMPLES)),
-        send(client_command("send", "Send a control command to the agent of a session", SEND_EXAMPLES)),
+        add_tail_arguments(client_command("tail", "Print events as they arrive", TAIL_EXAMPLES)),
+        add_publish_arguments(client_command(
+            "pub",
+            "Publish events from a file, standard input or flags",
+            PUB_EXAMPLES,
+        )),
+        add_send_arguments(client_command("send", "Send a control command to the agent of a session", SEND_EXAMPLES)),
         client_command("roster", "List connected agents and the commands they accept", "Example:\n  aep-relay roster"),
         base_command("check", "Test a relay end to end, for use in monitoring").after_help(CHECK_HELP).args([
             url_argument(),
-            valued("url-flag", "URL", "URL of the relay, as an alternative to the URL argument")
+            value_argument("url-flag", "URL", "URL of the relay, as an alternative to the URL argument")
                 .long("url")
                 .value_parser(RelayUrl::parse),
-            milliseconds(
+            milliseconds_argument(
                 "warn",
                 "Report WARNING if any step of the check takes longer than this (milliseconds, or a duration such \
                  as 2s)",
             ),
-            milliseconds(
+            milliseconds_argument(
                 "critical",
                 "Report CRITICAL if any step of the check takes longer than this (milliseconds, or a duration such \
                  as 5s)",
@@ -300,19 +304,19 @@ pub(super) fn url_argument() -> Arg {
 }
 
 pub(super) fn json_flag() -> Arg {
-    flag("json", "Print one JSON object per line, even on a terminal")
+    switch_argument("json", "Print one JSON object per line, even on a terminal")
 }
 
-pub(super) fn valued(name: &'static str, value: &'static str, help: &'static str) -> Arg {
+pub(super) fn value_argument(name: &'static str, value: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).value_name(value).help(help)
 }
 
-pub(super) fn flag(name: &'static str, help: &'static str) -> Arg {
+pub(super) fn switch_argument(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
 }
 
-fn milliseconds(name: &'static str, help: &'static str) -> Arg {
-    valued(name, "MS", help).value_parser(|text: &str| {
+fn milliseconds_argument(name: &'static str, help: &'static str) -> Arg {
+    value_argument(name, "MS", help).value_parser(|text: &str| {
         let duration = match text.trim().parse::<f64>() {
             Ok(milliseconds) => Duration::try_from_secs_f64(milliseconds / 1000.0).ok(),
             Err(_) => parse_duration(text),
@@ -322,20 +326,24 @@ fn milliseconds(name: &'static str, help: &'static str) -> Arg {
 }
 
 /// Defines a flag that sets an event attribute. The event schema does not allow empty attributes.
-fn attribute(name: &'static str, value: &'static str, help: &'static str) -> Arg {
-    valued(name, value, help).value_parser(NonEmptyStringValueParser::new())
+fn attribute_argument(name: &'static str, value: &'static str, help: &'static str) -> Arg {
+    value_argument(name, value, help).value_parser(NonEmptyStringValueParser::new())
 }
 
 /// Defines the flags that filter events and set their capture ceiling.
 pub(super) fn selection_arguments() -> [Arg; 6] {
     let several = |arg: Arg| arg.action(ArgAction::Append);
     [
-        several(valued("session", "SESSION", "Show only this session (repeatable)")),
-        several(valued("type", "TYPE", "Show only this event type, such as run.failed or 'tool.*' (repeatable)")),
-        several(valued("agent", "AGENT", "Show only this agent (repeatable)")),
-        valued("severity", "LEVEL", "Show only this severity and higher").value_parser(SEVERITIES),
-        valued("filter", "JSON", r#"Filter on other attributes, such as '{"run":"r1"}'"#),
-        valued(
+        several(value_argument("session", "SESSION", "Show only this session (repeatable)")),
+        several(value_argument(
+            "type",
+            "TYPE",
+            "Show only this event type, such as run.failed or 'tool.*' (repeatable)",
+        )),
+        several(value_argument("agent", "AGENT", "Show only this agent (repeatable)")),
+        value_argument("severity", "LEVEL", "Show only this severity and higher").value_parser(SEVERITIES),
+        value_argument("filter", "JSON", r#"Filter on other attributes, such as '{"run":"r1"}'"#),
+        value_argument(
             "capture",
             "LEVEL",
             "How much event content to receive. The relay removes content above this capture level",
@@ -344,29 +352,31 @@ pub(super) fn selection_arguments() -> [Arg; 6] {
     ]
 }
 
-fn tail(command: Command) -> Command {
+fn add_tail_arguments(command: Command) -> Command {
     let start = "Where to start: latest (only new events, the default), all (every retained event), or SESSION:EPOCH:SEQ \
          (after that event, such as s1:0:7; repeatable)";
     command.args(selection_arguments()).args([
-        valued("from", "FROM", start).action(ArgAction::Append).value_parser(from),
-        valued("last", "COUNT", "Start with the latest COUNT matching events")
+        value_argument("from", "FROM", start).action(ArgAction::Append).value_parser(parse_tail_from),
+        value_argument("last", "COUNT", "Start with the latest COUNT matching events")
             .value_parser(value_parser!(u64).range(1..))
             .conflicts_with_all(["from", "positions", "raw"]),
-        flag("no-follow", "Exit after the retained events; prints all of them unless told where to start")
+        switch_argument("no-follow", "Exit after the retained events; prints all of them unless told where to start")
             .conflicts_with("ws"),
-        valued("count", "COUNT", "Exit after COUNT events").short('n').value_parser(value_parser!(u64).range(1..)),
-        valued(
+        value_argument("count", "COUNT", "Exit after COUNT events")
+            .short('n')
+            .value_parser(value_parser!(u64).range(1..)),
+        value_argument(
             "positions",
             "FILE",
             "Save progress in FILE and resume from it; --from applies only the first time that tail uses FILE",
         )
         .value_parser(value_parser!(PathBuf)),
-        flag("ws", "Use WebSocket instead of server-sent events"),
-        flag("raw", "Print the stream as received, including comments and protocol frames"),
+        switch_argument("ws", "Use WebSocket instead of server-sent events"),
+        switch_argument("raw", "Print the stream as received, including comments and protocol frames"),
     ])
 }
 
-fn publish(command: Command) -> Command {
+fn add_publish_arguments(command: Command) -> Command {
     // clap waives `requires` when the required argument conflicts with a given one, so the conflicts are repeated.
     let of_event = |arg: Arg| arg.requires("type").conflicts_with_all(["file", "rate"]);
     command.args([
@@ -375,58 +385,70 @@ fn publish(command: Command) -> Command {
             .value_parser(value_parser!(PathBuf))
             .conflicts_with("type")
             .help("Events as NDJSON, pretty-printed JSON or a JSON array; omit it or use - for standard input"),
-        attribute("type", "TYPE", "Build and publish one event of this type; id, time, source and seq are filled in"),
-        of_event(attribute(
+        attribute_argument(
+            "type",
+            "TYPE",
+            "Build and publish one event of this type; id, time, source and seq are filled in",
+        ),
+        of_event(attribute_argument(
             "session",
             "SESSION",
             "Session to publish the event to; required unless the type \
              starts with 'agent.'",
         )),
-        of_event(attribute("agent", "AGENT", "Agent name of the event [default: aep-relay]")),
-        of_event(valued("severity", "LEVEL", "Severity of the event").value_parser(SEVERITIES)),
-        of_event(valued("data", "JSON", "Payload of the event, as a JSON object")),
-        of_event(valued(
+        of_event(attribute_argument("agent", "AGENT", "Agent name of the event [default: aep-relay]")),
+        of_event(value_argument("severity", "LEVEL", "Severity of the event").value_parser(SEVERITIES)),
+        of_event(value_argument("data", "JSON", "Payload of the event, as a JSON object")),
+        of_event(value_argument(
             "capture",
             "LEVEL",
             "Capture label of the event [default: full if --data has sensitive fields, otherwise metadata]",
         ))
         .value_parser(CAPTURE_LEVELS),
-        valued("rate", "COUNT", "Publish at most COUNT events per second")
+        value_argument("rate", "COUNT", "Publish at most COUNT events per second")
             .value_parser(value_parser!(u64).range(1..))
             .conflicts_with("type"),
     ])
 }
 
-fn send(command: Command) -> Command {
+fn add_send_arguments(command: Command) -> Command {
     let timeout = |text: &str| {
         let wait = parse_duration(text).filter(|wait| !wait.is_zero() && *wait <= Duration::from_secs(86_400));
         wait.ok_or("expected a duration above 0 and up to 24h, such as 30, 30s or 5m")
     };
     command.args([
-        attribute("session", "SESSION", "Session whose agent receives the command").long(None).required(true),
+        attribute_argument("session", "SESSION", "Session whose agent receives the command").long(None).required(true),
         Arg::new("type")
             .value_name("TYPE")
             .required(true)
-            .value_parser(command_type)
+            .value_parser(parse_command_type)
             .help("cancel, pause, resume, respond, or a full command type such as control.cancel"),
-        valued("data", "JSON", "Payload of the command, as a JSON object"),
-        attribute("run", "RUN", "Id of the agent run to control. Without --run, cancel applies to the whole session"),
-        attribute(
+        value_argument("data", "JSON", "Payload of the command, as a JSON object"),
+        attribute_argument(
+            "run",
+            "RUN",
+            "Id of the agent run to control. Without --run, cancel applies to the whole session",
+        ),
+        attribute_argument(
             "subject",
             "ID",
             "The command's subject attribute. When answering an agent's question, pass the question id that \
              `questions` shows",
         ),
-        valued(
+        value_argument(
             "option",
             "ID",
             "Answer the agent's multiple-choice question with this choice (for the respond command)",
         )
         .conflicts_with("data"),
-        valued("text", "TEXT", "With the respond command: the text to send as the answer to the agent's question")
-            .conflicts_with("data"),
-        attribute("cause", "ID", "Id of the event that caused the command"),
-        valued("wait", "DURATION", "How long to wait for the agent's acknowledgement")
+        value_argument(
+            "text",
+            "TEXT",
+            "With the respond command: the text to send as the answer to the agent's question",
+        )
+        .conflicts_with("data"),
+        attribute_argument("cause", "ID", "Id of the event that caused the command"),
+        value_argument("wait", "DURATION", "How long to wait for the agent's acknowledgement")
             .default_value("10s")
             .value_parser(timeout),
     ])
@@ -464,10 +486,10 @@ mod tests {
 
     #[test]
     fn a_position_is_split_at_its_last_two_colons() {
-        assert_eq!(from("a:b:1:2"), Ok(TailFrom::Positions(vec![("a:b".to_owned(), 1, 2)])));
-        assert_eq!(from("all"), Ok(TailFrom::All));
+        assert_eq!(parse_tail_from("a:b:1:2"), Ok(TailFrom::Positions(vec![("a:b".to_owned(), 1, 2)])));
+        assert_eq!(parse_tail_from("all"), Ok(TailFrom::All));
         for text in ["", "s", "s:1", ":1:2", "s:x:1", "s:1:-1"] {
-            assert!(from(text).is_err(), "{text}");
+            assert!(parse_tail_from(text).is_err(), "{text}");
         }
     }
 }

@@ -15,7 +15,7 @@ pub(super) mod scope;
 #[cfg(feature = "client")]
 pub(super) mod setup;
 #[cfg(feature = "client")]
-pub(super) mod target;
+pub(super) mod target_url;
 
 use std::path::PathBuf;
 
@@ -59,7 +59,7 @@ pub enum CliCommand {
 }
 
 impl CliCommand {
-    pub(super) fn read(mut matches: ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(mut matches: ArgMatches) -> Option<Self> {
         let (noun, mut matches) = matches.remove_subcommand()?;
         if noun == "backup" {
             return matches.remove_one("directory").map(Self::Backup);
@@ -72,27 +72,27 @@ impl CliCommand {
             return Some(Self::CheckConfig(matches.remove_one("file")));
         }
         #[cfg(feature = "client")]
-        if let Some(command) = ClientCommand::read(&noun, &mut matches) {
+        if let Some(command) = ClientCommand::from_matches(&noun, &mut matches) {
             return Some(Self::Client(Box::new(command)));
         }
         #[cfg(feature = "client")]
-        if let Some(command) = OperatorCommand::read(&noun, &mut matches) {
+        if let Some(command) = OperatorCommand::from_matches(&noun, &mut matches) {
             return Some(Self::Operator(command));
         }
         let (verb, mut args) = matches.remove_subcommand()?;
         if noun == "token"
-            && let Some(command) = jwt::JwtCommand::read(&verb, &mut args)
+            && let Some(command) = jwt::JwtCommand::from_matches(&verb, &mut args)
         {
             return Some(Self::Jwt(command));
         }
         if noun == "dlq" {
-            return DeadLetterCommand::read(&verb, args).map(Self::DeadLetters);
+            return DeadLetterCommand::from_matches(&verb, args).map(Self::DeadLetters);
         }
         #[cfg(feature = "client")]
         if noun == "generate" {
-            return GenerateCommand::read(&verb, args).map(Self::Generate);
+            return GenerateCommand::from_matches(&verb, args).map(Self::Generate);
         }
-        AccountCommand::read(&noun, &verb, args).map(Self::Accounts)
+        AccountCommand::from_matches(&noun, &verb, args).map(Self::Accounts)
     }
 }
 
@@ -100,7 +100,7 @@ impl CliCommand {
 pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
     let mut all = Vec::new();
     #[cfg(feature = "client")]
-    all.push((demo(), SettingScope::Demo));
+    all.push((demo_command(), SettingScope::Demo));
     all.extend(arguments::commands());
     #[cfg(feature = "client")]
     {
@@ -109,12 +109,12 @@ pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
         all.push((generate::command(), SettingScope::Generate));
     }
     all.extend([
-        (serve(), SettingScope::Server),
-        (check_config(), SettingScope::Server),
-        (backup(), SettingScope::Backup),
+        (serve_command(), SettingScope::Server),
+        (check_config_command(), SettingScope::Server),
+        (backup_command(), SettingScope::Backup),
         (dead_letters::command(), SettingScope::DeadLetters),
     ]);
-    all.extend(accounts::commands().map(|command| (jwt::extend(command), SettingScope::Accounts)));
+    all.extend(accounts::commands().map(|command| (jwt::add_subcommands(command), SettingScope::Accounts)));
     all.into_iter()
 }
 
@@ -122,13 +122,13 @@ pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
 pub(super) const SERVE: &str = "serve";
 const CHECK_CONFIG: &str = "check-config";
 
-fn serve() -> Command {
+fn serve_command() -> Command {
     Command::new(SERVE)
         .about("Run the relay, as aep-relay does without a command")
         .after_help("Examples:\n  aep-relay serve\n  aep-relay serve --history --port 9000")
 }
 
-fn check_config() -> Command {
+fn check_config_command() -> Command {
     Command::new(CHECK_CONFIG)
         .about("Check the configuration and print every setting")
         .arg(Arg::new("file").value_name("FILE").help("Configuration file, as with --config"))
@@ -139,7 +139,7 @@ fn check_config() -> Command {
         )
 }
 
-fn backup() -> Command {
+fn backup_command() -> Command {
     let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
     Command::new("backup")
         .about("Copy the databases to a directory, even while the relay runs")
@@ -154,7 +154,7 @@ fn backup() -> Command {
 }
 
 #[cfg(feature = "client")]
-fn demo() -> Command {
+fn demo_command() -> Command {
     Command::new("demo").about("Try the relay in a browser, with simulated agents").after_help(
         "Starts a relay on 127.0.0.1 with a generated token and prints a URL that opens the watch page. One simulated \
          agent asks for permission and reacts to your answer. Nothing is stored. Press Ctrl-C to stop.\n\n\

@@ -5,9 +5,9 @@
 
 use std::fmt;
 
-use super::setting::{ConfigError, Settings, Source, variable_of};
+use super::setting::{ConfigError, Settings, Source, flag_to_variable};
 use super::token;
-use crate::ops::renewable::RenewableFile;
+use crate::ops::renewable_file::RenewableFile;
 
 /// The URL of a PostgreSQL database. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl DatabaseUrl {
     }
 
     /// Returns the parts that only a restart can change.
-    pub(super) fn without_renewable(&self) -> (&str, Option<&RenewableFile>) {
+    pub(super) fn restart_only_parts(&self) -> (&str, Option<&RenewableFile>) {
         (if self.2.is_some() { self.location() } else { &self.0 }, self.2.as_ref())
     }
 
@@ -48,19 +48,19 @@ impl fmt::Debug for DatabaseUrl {
 }
 
 /// Returns the setting's name, whether it is set, and its source.
-pub(super) fn listed(name: &'static str, url: Option<&DatabaseUrl>) -> (&'static str, bool, Source) {
+pub(super) fn listing_entry(name: &'static str, url: Option<&DatabaseUrl>) -> (&'static str, bool, Source) {
     (name, url.is_some(), url.map_or(Source::Default, |url| url.1))
 }
 
 /// Reads the secret setting `name`, such as `database-url`.
 pub(super) fn resolve(settings: &Settings<'_>, name: &str) -> Result<Option<DatabaseUrl>, ConfigError> {
-    let (variable, flag) = (variable_of(name), format!("{name}-file"));
+    let (variable, flag) = (flag_to_variable(name), format!("{name}-file"));
     let parse = |url: &str| {
         let is_postgres = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
         (is_postgres && url.bytes().all(|byte| byte.is_ascii_graphic())).then(|| url.to_owned())
     };
     let accepted = "postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded";
-    let (url, source) = token::secret(settings, &variable, &flag, accepted, parse)?;
+    let (url, source) = token::read_secret(settings, &variable, &flag, accepted, parse)?;
     let file = token::secret_file(settings, &variable, &flag)?;
     Ok(url.map(|url| DatabaseUrl(url, source, file)))
 }

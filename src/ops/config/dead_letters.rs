@@ -43,7 +43,7 @@ pub enum DeadLetterCommand {
 }
 
 impl DeadLetterCommand {
-    pub(super) fn read(verb: &str, mut args: ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(verb: &str, mut args: ArgMatches) -> Option<Self> {
         if verb == "list" {
             let json = args.get_flag("json");
             return Some(Self::List { tenant: args.remove_one("tenant-id"), limit: args.remove_one("limit"), json });

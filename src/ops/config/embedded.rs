@@ -20,9 +20,9 @@ impl EmbeddedSettings {
     pub(super) fn command_line(&self) -> Result<CommandLine, ConfigError> {
         let known = self.values.iter().map(|(key, value)| match rows().find(|row| row.flag == key) {
             Some(row) => Ok((row.flag, value.clone())),
-            None => Err(ConfigError::new(file::unknown(&key.escape_debug().to_string()))),
+            None => Err(ConfigError::new(file::unknown_setting_message(&key.escape_debug().to_string()))),
         });
-        known.collect::<Result<_, _>>().map(CommandLine::of_settings)
+        known.collect::<Result<_, _>>().map(CommandLine::from_settings)
     }
 
     pub(super) fn secret(&self, name: &str) -> Option<OsString> {
@@ -45,7 +45,7 @@ impl Config {
         if let Some((name, _)) = given.secrets.iter().find(|(_, value)| value.is_empty()) {
             return Err(ConfigError::new(format!("{name} is empty; pass a value or leave it unset")));
         }
-        let config = Self::resolve(&given.command_line()?, &|name| given.secret(name), Machine::current())?;
+        let config = Self::resolve(&given.command_line()?, &|name| given.secret(name), Machine::detect())?;
         Ok(Self { embedded: Some(given), ..config })
     }
 

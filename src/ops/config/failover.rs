@@ -28,7 +28,7 @@ impl FailoverSettings {
         limits: &Limits,
         account_database: Option<&DatabaseUrl>,
     ) -> Result<Self, ConfigError> {
-        let includes_devices = settings.switch("device-failover", false)? && limits.devices.on;
+        let includes_devices = settings.read_switch("device-failover", false)? && limits.devices.on;
         if includes_devices && account_database.is_none() {
             return Err(ConfigError::new(
                 "AEP_DEVICE_FAILOVER needs AEP_DATABASE_URL, because a standby must see the same accounts",
@@ -37,14 +37,16 @@ impl FailoverSettings {
         let accepted = "1 to 63 lower-case letters, digits, hyphens and underscores";
         Ok(Self {
             session_database_url: database::resolve(settings, SESSION_DATABASE)?,
-            store_name: settings.parsed("store-name", accepted, store_name)?.unwrap_or_else(|| "default".to_owned()),
-            lease_time: settings.seconds("lease-time", LEASE_TIME, LEASE_TIMES)?,
+            store_name: settings
+                .parse_with("store-name", accepted, parse_store_name)?
+                .unwrap_or_else(|| "default".to_owned()),
+            lease_time: settings.read_duration("lease-time", LEASE_TIME, LEASE_TIMES)?,
             includes_devices,
         })
     }
 }
 
-fn store_name(text: &str) -> Option<String> {
+fn parse_store_name(text: &str) -> Option<String> {
     let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
     ((1..=63).contains(&text.len()) && text.bytes().all(is_allowed)).then(|| text.to_owned())
 }

@@ -10,10 +10,10 @@ use std::collections::HashMap;
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use super::setting::{ConfigError, Setting, Settings, Source, flag_of};
+use super::setting::{ConfigError, Setting, Settings, Source, variable_to_flag};
 use super::table::{SettingRow, rows};
-use super::unknown::nearest;
-use crate::ops::scoped::AuthSettings;
+use super::unknown_variables::closest_setting_name;
+use crate::ops::auth_settings::AuthSettings;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -24,20 +24,20 @@ const SYNTAX_HINT: &str =
 pub(super) fn read(
     settings: &Settings<'_>,
 ) -> Result<(HashMap<&'static str, Setting>, Option<AuthSettings>), ConfigError> {
-    let Some(file) = settings.given("config") else { return Ok((HashMap::new(), None)) };
+    let Some(file) = settings.find("config") else { return Ok((HashMap::new(), None)) };
     let text = settings.read_file(&file, FILE_BYTES_MAX, "the path of a TOML file, at most 1 MiB")?;
     let entries = parse(&file.value, &text)?;
     Ok((entries, if settings.scope().includes("auth") { auth::read(settings, &file.value, &text)? } else { None }))
 }
 
-fn line_at(text: &str, offset: usize) -> usize {
+fn line_number_at(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
 /// Parses the top-level keys. `path` is used only in messages.
 fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
-    let line_at = |at: usize| line_at(text, at);
-    let refusal = |at, problem: &str| ConfigError::in_file(path, line_at(at), problem);
+    let line_at = |at: usize| line_number_at(text, at);
+    let refusal = |at, problem: &str| ConfigError::at_line(path, line_at(at), problem);
     let table = DeTable::parse(text)
         .map_err(|error| {
             refusal(
@@ -50,8 +50,10 @@ fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, Confi
     entries.sort_unstable_by_key(|(key, _)| key.span().start);
     let setting = |(key, value): (Spanned<DeString<'_>>, Spanned<DeValue<'_>>)| {
         let (at, key) = (key.span().start, key.into_inner());
-        let row = settings().find(|row| row.flag == key).ok_or_else(|| refusal(at, &unknown(&key)))?;
-        let value = text_value(row, value)
+        let row = file_setting_rows()
+            .find(|row| row.flag == key)
+            .ok_or_else(|| refusal(at, &unknown_setting_message(&key)))?;
+        let value = to_flag_value(row, value)
             .map_err(|kind| refusal(at, &format!("{key} is {kind}; accepted: a string, a number, or true or false")))?;
         let name = format!("{}:{}: {key}", path.escape_debug(), line_at(at));
         Ok((row.flag, Setting { name, source: Source::File, value }))
@@ -60,22 +62,22 @@ fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, Confi
 }
 
 /// Returns the settings that a file may set: all but `config`.
-fn settings() -> impl Iterator<Item = &'static SettingRow> {
+fn file_setting_rows() -> impl Iterator<Item = &'static SettingRow> {
     rows().filter(|row| row.flag != "config")
 }
 
-pub(super) fn unknown(name: &str) -> String {
-    let flag = flag_of(name);
+pub(super) fn unknown_setting_message(name: &str) -> String {
+    let flag = variable_to_flag(name);
     // A secret belongs in a separate file, because configuration files get shared.
-    let secret = settings().find(|row| row.flag.strip_suffix("-file") == Some(&flag)).map(|row| row.flag);
-    match secret.or_else(|| nearest(&flag, settings().map(|row| row.flag))) {
+    let secret = file_setting_rows().find(|row| row.flag.strip_suffix("-file") == Some(&flag)).map(|row| row.flag);
+    match secret.or_else(|| closest_setting_name(&flag, file_setting_rows().map(|row| row.flag))) {
         Some(meant) => format!("unknown setting {name}; did you mean {meant}?"),
         None => format!("unknown setting {name}; see aep-relay --help for the names"),
     }
 }
 
 /// Converts a value to flag syntax. The error names the unsupported TOML type.
-fn text_value(row: &SettingRow, value: Spanned<DeValue<'_>>) -> Result<String, &'static str> {
+fn to_flag_value(row: &SettingRow, value: Spanned<DeValue<'_>>) -> Result<String, &'static str> {
     Ok(match value.into_inner() {
         DeValue::String(text) => text.into_owned(),
         DeValue::Integer(number) => number.to_string(),
@@ -96,7 +98,7 @@ fn text_value(row: &SettingRow, value: Spanned<DeValue<'_>>) -> Result<String, &
 mod tests {
     use super::*;
 
-    fn refused(text: &str) -> String {
+    fn parse_error_message(text: &str) -> String {
         parse("relay.toml", text).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
@@ -128,10 +130,10 @@ mod tests {
             ),
             ("port = 1\nbuffer = 1\nport = 2", &format!("relay.toml:3: invalid TOML: duplicate key; {SYNTAX_HINT}")),
         ] {
-            assert_eq!(refused(text), line);
+            assert_eq!(parse_error_message(text), line);
         }
-        let line = refused("port = 1\ntoken-file = hunter2");
+        let line = parse_error_message("port = 1\ntoken-file = hunter2");
         assert!(line.starts_with("relay.toml:2: ") && !line.contains("hunter2"), "{line}");
-        assert_eq!(refused("\"a\\nb\" = 1").lines().count(), 1);
+        assert_eq!(parse_error_message("\"a\\nb\" = 1").lines().count(), 1);
     }
 }

@@ -5,20 +5,20 @@ use std::path::PathBuf;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
 
-use super::client::flag;
+use super::client::switch_argument;
 
 /// The arguments of `generate`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GenerateCommand {
     /// The set of files to generate.
-    pub kind: KitKind,
+    pub kind: GeneratedFilesKind,
     /// The output directory, or `None` for standard output.
     pub output: Option<PathBuf>,
 }
 
 /// A set of files to generate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KitKind {
+pub enum GeneratedFilesKind {
     /// systemd service and socket units.
     Systemd,
     /// A dashboard.
@@ -40,18 +40,18 @@ pub enum KitKind {
 }
 
 impl GenerateCommand {
-    pub(super) fn read(verb: &str, mut args: ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(verb: &str, mut args: ArgMatches) -> Option<Self> {
         let kind = match verb {
-            "systemd" => KitKind::Systemd,
-            "grafana" => KitKind::Grafana,
-            "alerts" => KitKind::Alerts,
-            "nginx" => KitKind::Nginx,
-            "haproxy" => KitKind::Haproxy,
-            "container" => KitKind::Container,
-            "config" => KitKind::Config,
-            "man" => KitKind::Man,
+            "systemd" => GeneratedFilesKind::Systemd,
+            "grafana" => GeneratedFilesKind::Grafana,
+            "alerts" => GeneratedFilesKind::Alerts,
+            "nginx" => GeneratedFilesKind::Nginx,
+            "haproxy" => GeneratedFilesKind::Haproxy,
+            "container" => GeneratedFilesKind::Container,
+            "config" => GeneratedFilesKind::Config,
+            "man" => GeneratedFilesKind::Man,
             KUBERNETES => return None,
-            _ => KitKind::Completions(args.remove_one("shell")?),
+            _ => GeneratedFilesKind::Completions(args.remove_one("shell")?),
         };
         Some(Self { kind, output: args.remove_one("output") })
     }
@@ -59,7 +59,7 @@ impl GenerateCommand {
 
 const KUBERNETES: &str = "kubernetes";
 
-/// The arguments of `generate kubernetes`, for which the released [`KitKind`] has no variant.
+/// The arguments of `generate kubernetes`, for which the released [`GeneratedFilesKind`] has no variant.
 #[derive(Debug, Clone)]
 pub(crate) struct KubernetesCommand {
     pub(crate) is_cluster: bool,
@@ -67,7 +67,7 @@ pub(crate) struct KubernetesCommand {
 }
 
 impl KubernetesCommand {
-    pub(super) fn read(generate: &ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(generate: &ArgMatches) -> Option<Self> {
         let args = generate.subcommand_matches(KUBERNETES)?;
         Some(Self { is_cluster: args.get_flag("cluster"), output: args.get_one("output").cloned() })
     }
@@ -93,7 +93,7 @@ pub(super) fn command() -> Command {
             verb("haproxy", "Generate an HAProxy reverse proxy configuration", ">> /etc/haproxy/haproxy.cfg"),
             verb("container", "Generate a Containerfile that builds an image from source", "--output ."),
             verb(KUBERNETES, "Generate Kubernetes manifests for one relay with a history", "> aep-relay.yaml")
-                .arg(flag("cluster", "Generate them for a cluster of relays on NATS instead")),
+                .arg(switch_argument("cluster", "Generate them for a cluster of relays on NATS instead")),
             verb("config", "Generate a configuration file with every setting commented out", "--output /etc/aep-relay"),
             verb("man", "Generate a man page for each command", "--output /usr/local/share/man/man1"),
             verb("completions", "Generate a shell completion script", "bash > /etc/bash_completion.d/aep-relay")

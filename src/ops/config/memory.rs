@@ -34,27 +34,27 @@ const CORE_BYTES_PREFERRED: usize = 16 << 20;
 /// Returns the number of cores. The default is one per CPU, and is lowered only if the relay could not start otherwise.
 /// A relay with a memory limit set by the operator always starts, with a warning if it exceeds the budget.
 pub(super) fn resolve_cores(settings: &Settings<'_>, machine: Machine) -> Result<usize, ConfigError> {
-    let cores = settings.count("cores", machine.cores, 1..=limits::CORES_MAX)?;
-    if settings.given("cores").is_some() || has_set_limit(settings) {
+    let cores = settings.read_count("cores", machine.cores, 1..=limits::CORES_MAX)?;
+    if settings.find("cores").is_some() || has_explicit_limit(settings) {
         return Ok(cores);
     }
-    let plan = MemoryPlan::smallest(settings, cores, machine, budget(settings, machine)?);
-    if plan.fits()? {
+    let plan = MemoryPlan::smallest(settings, cores, machine, resolve_budget(settings, machine)?);
+    if plan.fits_budget()? {
         return Ok(cores);
     }
-    let connections = connections_for(plan.memory, CONNECTIONS_PREFERRED);
-    let fits = |cores| MemoryPlan { cores, connections, message_bytes: MESSAGE_BYTES_PREFERRED, ..plan }.fits();
+    let connections = connections_for_memory(plan.memory, CONNECTIONS_PREFERRED);
+    let fits = |cores| MemoryPlan { cores, connections, message_bytes: MESSAGE_BYTES_PREFERRED, ..plan }.fits_budget();
     let most = cores.min(plan.memory / CORE_BYTES_PREFERRED).max(1);
-    Ok(largest(1, most, fits)?.unwrap_or(1))
+    Ok(find_largest_satisfying(1, most, fits)?.unwrap_or(1))
 }
 
-fn budget(settings: &Settings<'_>, machine: Machine) -> Result<usize, ConfigError> {
+fn resolve_budget(settings: &Settings<'_>, machine: Machine) -> Result<usize, ConfigError> {
     let available = usize::try_from(machine.memory / 4 * 3).unwrap_or(usize::MAX).clamp(1, BYTES_MAX);
-    settings.bytes("memory", available, 1..=BYTES_MAX, "")
+    settings.read_size("memory", available, 1..=BYTES_MAX, "")
 }
 
-fn has_set_limit(settings: &Settings<'_>) -> bool {
-    rows().any(|row| row.takes_memory() && settings.given(row.flag).is_some())
+fn has_explicit_limit(settings: &Settings<'_>) -> bool {
+    rows().any(|row| row.counts_toward_memory_budget() && settings.find(row.flag).is_some())
 }
 
 /// Returns the limits, the memory budget in bytes, and whether defaults were reduced to fit it.
@@ -64,29 +64,30 @@ pub(super) fn resolve_limits(
     cores: usize,
     machine: Machine,
 ) -> Result<(AllLimits, usize, bool), ConfigError> {
-    let memory = budget(settings, machine)?;
+    let memory = resolve_budget(settings, machine)?;
     let mut plan = MemoryPlan::smallest(settings, cores, machine, memory);
-    if !has_set_limit(settings) && scope == SettingScope::Server && !plan.fits()? {
-        return Err(plan.too_small()?);
+    if !has_explicit_limit(settings) && scope == SettingScope::Server && !plan.fits_budget()? {
+        return Err(plan.budget_too_small_error()?);
     }
     let message_bytes_max = DeviceLimits::default().frame_bytes_max;
-    if settings.given("max-connections").is_some() {
+    if settings.find("max-connections").is_some() {
         (plan.connections, plan.message_bytes) = (0, message_bytes_max);
     } else {
-        let fits = |message_bytes| MemoryPlan { message_bytes, ..plan }.fits();
-        plan.message_bytes = largest(plan.message_bytes, message_bytes_max, fits)?.unwrap_or(message_bytes_max);
-        let fits = |connections| MemoryPlan { connections, ..plan }.fits();
-        let preferred = connections_for(memory, CONNECTIONS_PREFERRED);
-        plan.connections = largest(plan.connections, preferred, fits)?.unwrap_or(plan.connections);
+        let fits = |message_bytes| MemoryPlan { message_bytes, ..plan }.fits_budget();
+        plan.message_bytes =
+            find_largest_satisfying(plan.message_bytes, message_bytes_max, fits)?.unwrap_or(message_bytes_max);
+        let fits = |connections| MemoryPlan { connections, ..plan }.fits_budget();
+        let preferred = connections_for_memory(memory, CONNECTIONS_PREFERRED);
+        plan.connections = find_largest_satisfying(plan.connections, preferred, fits)?.unwrap_or(plan.connections);
     }
-    let fits = |share| MemoryPlan { share, ..plan }.fits();
-    plan.share = largest(0, SHARES * (memory / GROWTH_BYTES).max(1), fits)?.unwrap_or(0);
+    let fits = |share| MemoryPlan { share, ..plan }.fits_budget();
+    plan.share = find_largest_satisfying(0, SHARES * (memory / GROWTH_BYTES).max(1), fits)?.unwrap_or(0);
     let mut limits = plan.limits()?;
-    limits.strict_validation = settings.either("validate", "compatible", "strict")?;
+    limits.strict_validation = settings.read_binary_choice("validate", "compatible", "strict")?;
     Ok((limits, memory, plan.share < SHARES))
 }
 
-fn connections_for(memory: usize, (per_mib, most): (usize, usize)) -> usize {
+fn connections_for_memory(memory: usize, (per_mib, most): (usize, usize)) -> usize {
     ((memory >> 20) * per_mib).clamp(1, most)
 }
 
@@ -108,20 +109,20 @@ struct MemoryPlan<'a, 'b> {
 impl<'a, 'b> MemoryPlan<'a, 'b> {
     /// Returns the plan of the smallest useful relay.
     fn smallest(settings: &'a Settings<'b>, cores: usize, machine: Machine, memory: usize) -> Self {
-        let connections = connections_for(memory, CONNECTIONS_REQUIRED);
+        let connections = connections_for_memory(memory, CONNECTIONS_REQUIRED);
         Self { settings, cores, machine, memory, message_bytes: MESSAGE_BYTES_MIN, connections, share: 0 }
     }
 
-    fn fits(&self) -> Result<bool, ConfigError> {
+    fn fits_budget(&self) -> Result<bool, ConfigError> {
         Ok(self.limits()?.memory_budget(self.cores).total_bytes() <= self.memory)
     }
 
     /// Returns the error for a budget that cannot hold a useful relay. It names a budget that can.
-    fn too_small(&self) -> Result<ConfigError, ConfigError> {
+    fn budget_too_small_error(&self) -> Result<ConfigError, ConfigError> {
         let Self { settings, cores, machine, memory, .. } = *self;
-        let is_too_small = |mib: usize| Ok(!Self::smallest(settings, cores, machine, mib << 20).fits()?);
+        let is_too_small = |mib: usize| Ok(!Self::smallest(settings, cores, machine, mib << 20).fits_budget()?);
         let given = memory >> 20;
-        let needed = largest(given, BYTES_MAX >> 20, is_too_small)?.unwrap_or(given) + 1;
+        let needed = find_largest_satisfying(given, BYTES_MAX >> 20, is_too_small)?.unwrap_or(given) + 1;
         let or_fewer_cores = if cores > 1 { ", or lower AEP_CORES" } else { "" };
         Ok(ConfigError::new(format!(
             "AEP_MEMORY is {given} MiB, but with AEP_CORES={cores} and these features the relay needs at least {needed} \
@@ -135,9 +136,10 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
         let defaults = Limits::default();
         let share = share.max((connections * SUBSCRIPTION_BYTES * SHARES).div_ceil(defaults.remembered_bytes_max));
         let scaled = |default: usize| default * share / SHARES;
-        let (sessions, has_devices) = (settings.switch("sessions", false)?, settings.switch("devices", false)?);
-        let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.given(flag).is_some());
-        let possible = machine.connections(cores).min(limits::CONNECTIONS_MAX);
+        let (sessions, has_devices) =
+            (settings.read_switch("sessions", false)?, settings.read_switch("devices", false)?);
+        let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.find(flag).is_some());
+        let possible = machine.connection_capacity(cores).min(limits::CONNECTIONS_MAX);
         let connections_max = scaled(possible.min(CONNECTIONS_DEFAULT)).max(connections).clamp(1, possible);
         // Buffers that must hold whole bodies get at most half of the memory.
         let body_bytes = (memory / 2 / Limits::bodies_min(cores)).clamp(MESSAGE_BYTES_MIN, defaults.body_bytes_max);
@@ -159,14 +161,14 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
             write_queue_bytes_max: 0,
             ..defaults
         };
-        let core = CoreSettings { history: settings.switch("history", false)?, ..CoreSettings::default() };
-        let core = core.with_compression_within(memory / 4 / cores);
+        let core = CoreSettings { history: settings.read_switch("history", false)?, ..CoreSettings::default() };
+        let core = core.with_compression_memory_limit(memory / 4 / cores);
         resolve_limit_rows(settings, AllLimits { released, core }, cores, scaled)
     }
 }
 
 /// Returns the largest value from `least` to `most` for which `holds` is true. It must be true for all smaller values.
-fn largest(
+fn find_largest_satisfying(
     least: usize,
     most: usize,
     holds: impl Fn(usize) -> Result<bool, ConfigError>,
@@ -206,10 +208,10 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_useful(config: &Config, mib: usize, descriptors: u64) {
+    fn assert_usable_limits(config: &Config, mib: usize, descriptors: u64) {
         let limits = &config.limits;
         assert!(config.budget().total_bytes() <= mib << 20, "{}", config.budget());
-        let connections = mib.min(1000).min(config.machine.connections(config.cores));
+        let connections = mib.min(1000).min(config.machine.connection_capacity(config.cores));
         assert!(limits.connections_max >= connections, "{} of {descriptors} descriptors", limits.connections_max);
         assert!(limits.remembered_bytes_max >= connections * 2048, "{}", config.budget());
         assert!(limits.body_bytes_max.min(limits.devices.frame_bytes_max) >= 256 << 10, "{limits:?}");
@@ -217,7 +219,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn any_memory_cores_and_features_give_a_useful_relay_or_name_the_memory_that_does() {
+    fn any_budget_gives_usable_limits_or_an_error_naming_a_sufficient_budget() {
         let sizes = [1, 16, 48, 96, 192, 256, 384, 768, 1536, 2200, 6144, 40_000];
         let mut outcomes = [0, 0];
         for (case, set) in (0..1 << FEATURES.len()).flat_map(|set| [set; 24]).enumerate() {
@@ -233,7 +235,7 @@ mod tests {
             outcomes[usize::from(resolved.is_err())] += 1;
             let error = match resolved {
                 Ok(config) => {
-                    assert_useful(&config, mib, descriptors);
+                    assert_usable_limits(&config, mib, descriptors);
                     continue;
                 }
                 Err(error) => error.to_string(),
@@ -241,12 +243,12 @@ mod tests {
             let needed = error.split_once("at least ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
             let needed: usize = needed.unwrap_or_else(|| panic!("{error}"));
             assert!((mib + 1..1536).contains(&needed), "{error}");
-            assert_useful(&resolve(needed, cores, &features, descriptors).unwrap(), needed, descriptors);
+            assert_usable_limits(&resolve(needed, cores, &features, descriptors).unwrap(), needed, descriptors);
         }
         assert!(outcomes.iter().all(|count| *count > 100), "{outcomes:?}");
     }
 
-    fn on_64_cpus(flags: &[&str]) -> (CommandLine, Result<Config, ConfigError>) {
+    fn resolve_on_64_cpus(flags: &[&str]) -> (CommandLine, Result<Config, ConfigError>) {
         let arguments = CommandLine::parse(["aep-relay"].iter().chain(flags)).unwrap();
         let config =
             Config::resolve(&arguments, &|_| None, Machine { cores: 64, descriptors: 20_000, memory: 1 << 40 });
@@ -255,34 +257,34 @@ mod tests {
 
     #[test]
     fn a_small_budget_on_many_cpus_lowers_the_default_cores() {
-        assert_eq!(on_64_cpus(&["--memory=192MiB"]).1.unwrap().cores, 12);
+        assert_eq!(resolve_on_64_cpus(&["--memory=192MiB"]).1.unwrap().cores, 12);
         for feature in ["--compression", "--history", "--sessions", "--devices"] {
-            let config = on_64_cpus(&["--memory=256MiB", feature]).1.unwrap();
-            assert_useful(&config, 256, 20_000);
+            let config = resolve_on_64_cpus(&["--memory=256MiB", feature]).1.unwrap();
+            assert_usable_limits(&config, 256, 20_000);
             assert!((2..=16).contains(&config.cores), "{} cores with {feature}", config.cores);
             assert!(config.limits.body_bytes_max >= 1 << 20, "{feature}");
             assert!(config.notices().iter().any(|notice| notice.contains("of 64 CPUs")));
-            let (edited, _) = on_64_cpus(&["--memory=256MiB", feature, "--heartbeat=3"]);
+            let (edited, _) = resolve_on_64_cpus(&["--memory=256MiB", feature, "--heartbeat=3"]);
             assert_eq!(config.resolve_reload(&edited, &|_| None).unwrap().1, ["heartbeat"]);
         }
     }
 
     #[test]
-    fn a_relay_with_a_set_limit_starts_and_keeps_its_cores() {
+    fn a_relay_with_an_explicit_limit_starts_without_lowering_its_core_count() {
         for limit in ["--max-connections=500", "--max-body=16MiB", "--buffer-bytes=180MiB"] {
-            assert_eq!(on_64_cpus(&["--memory=192MiB", limit]).1.unwrap().cores, 64, "{limit}");
+            assert_eq!(resolve_on_64_cpus(&["--memory=192MiB", limit]).1.unwrap().cores, 64, "{limit}");
         }
     }
 
     #[test]
     fn cores_that_fit_or_are_set_are_not_lowered() {
-        assert_eq!(on_64_cpus(&["--memory=256MiB"]).1.unwrap().cores, 64);
-        let error = on_64_cpus(&["--memory=192MiB", "--cores=64"]).1.unwrap_err().to_string();
+        assert_eq!(resolve_on_64_cpus(&["--memory=256MiB"]).1.unwrap().cores, 64);
+        let error = resolve_on_64_cpus(&["--memory=192MiB", "--cores=64"]).1.unwrap_err().to_string();
         assert!(error.contains("lower AEP_CORES"), "{error}");
     }
 
     #[test]
-    fn compression_on_many_cores_costs_no_connections() {
+    fn compression_on_many_cores_does_not_lower_the_connection_limit() {
         let [plain, compressed] =
             [&[][..], &FEATURES[..1]].map(|features| resolve(1536, 32, features, 20_000).unwrap());
         assert!(plain.limits.connections_max >= 4192);
@@ -292,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_shrink_only_if_the_relay_would_admit_too_few_connections() {
+    fn message_size_limit_shrinks_only_if_too_few_connections_would_fit() {
         let roomy = resolve(768, 2, &["--devices"], 20_000).unwrap().limits;
         assert_eq!((roomy.body_bytes_max, roomy.devices.frame_bytes_max), (16 << 20, 32 << 20));
         assert!(roomy.connections_max >= 1244, "{}", roomy.connections_max);
@@ -303,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_limit_turns_the_refusal_into_a_warning() {
+    fn an_explicit_limit_turns_the_budget_error_into_a_warning() {
         for limit in ["--max-connections=50", "--max-body=1MiB", "--buffer-bytes=64MiB"] {
             let config = resolve(96, 2, &["--sessions", limit], 20_000).unwrap();
             assert!(config.warnings().iter().any(|warning| warning.contains("raise AEP_MEMORY")), "{limit}");

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgGroup, ArgMatches, Command, value_parser};
 
-use super::client::{attributes, flag, json_flag, valued};
+use super::client::{json_flag, switch_argument, take_attributes, value_argument};
 use super::setting::value::{parse_duration, parse_switch};
 use crate::ops::relay_url::RelayUrl;
 
@@ -58,19 +58,19 @@ pub struct EntrySelection {
 
 impl OperatorCommand {
     /// Returns `None` if `name` is not an operator subcommand.
-    pub(super) fn read(name: &str, args: &mut ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(name: &str, args: &mut ArgMatches) -> Option<Self> {
         let action = match name {
             "top" => OperatorAction::Top,
             "connections" => {
-                let mut selection = selection(args, &["q", "kind"]);
+                let mut selection = take_selection(args, &["q", "kind"]);
                 selection.which.extend(args.get_flag("behind").then(|| ("sort", "queue".to_owned())));
                 OperatorAction::Connections(selection)
             }
-            "slow" => OperatorAction::Slow(selection(args, &["q"])),
-            "sessions" => OperatorAction::Sessions(selection(args, &["q"])),
+            "slow" => OperatorAction::Slow(take_selection(args, &["q"])),
+            "sessions" => OperatorAction::Sessions(take_selection(args, &["q"])),
             "disconnect" => match args.remove_one("id") {
                 Some(id) => OperatorAction::DisconnectOne(id),
-                None => OperatorAction::Disconnect(selection(args, &["q", "kind"])),
+                None => OperatorAction::Disconnect(take_selection(args, &["q", "kind"])),
             },
             "drain" => OperatorAction::Drain(args.remove_one("spread")),
             "ready" => OperatorAction::Ready(args.remove_one("ready")?),
@@ -82,16 +82,19 @@ impl OperatorCommand {
     }
 }
 
-fn selection(args: &mut ArgMatches, names: &[&'static str]) -> EntrySelection {
-    EntrySelection { which: attributes(args, names), limit: args.remove_one("limit") }
+fn take_selection(args: &mut ArgMatches, names: &[&'static str]) -> EntrySelection {
+    EntrySelection { which: take_attributes(args, names), limit: args.remove_one("limit") }
 }
 
 pub(super) fn commands() -> [Command; 9] {
     let find = || {
-        valued("q", "TEXT", "Select entries that contain TEXT, such as an agent, address or session name").long("find")
+        value_argument("q", "TEXT", "Select entries that contain TEXT, such as an agent, address or session name")
+            .long("find")
     };
-    let kind = || valued("kind", "KIND", "Select connections of this kind").value_parser(["http", "sse", "websocket"]);
-    let limit = || valued("limit", "COUNT", "Select at most COUNT entries").value_parser(value_parser!(u64).range(1..));
+    let kind =
+        || value_argument("kind", "KIND", "Select connections of this kind").value_parser(["http", "sse", "websocket"]);
+    let limit =
+        || value_argument("limit", "COUNT", "Select at most COUNT entries").value_parser(value_parser!(u64).range(1..));
     let id = Arg::new("id").value_name("ID").conflicts_with_all(["q", "kind", "limit"]);
     let switch = |text: &str| parse_switch(text).ok_or("expected on or off");
     let ready = Arg::new("ready").value_name("on|off").required(true).value_parser(switch);
@@ -100,15 +103,20 @@ pub(super) fn commands() -> [Command; 9] {
         command("top", "Show a relay's live traffic, load and lagging consumers", "--admin-url http://127.0.0.1:8788"),
         command("connections", "List open connections", "--kind websocket --find coder")
             .args([find(), kind(), limit()])
-            .arg(flag("behind", "List only connections with queued data, largest queue first (at most 1000)")),
+            .arg(switch_argument(
+                "behind",
+                "List only connections with queued data, largest queue first (at most 1000)",
+            )),
         command("slow", "List consumers disconnected for reading too slowly", "--limit 20").args([find(), limit()]),
         command("sessions", "List the sessions held in memory, most recently active first", "--limit 20")
             .args([find(), limit()]),
         command("disconnect", "Close streams and WebSockets so that clients reconnect", "--kind sse --limit 100")
             .args([id.help("Connection id, as listed by `aep-relay connections`"), find(), kind(), limit()])
             .group(ArgGroup::new("whom").args(["id", "q", "kind"]).required(true).multiple(true)),
-        command("drain", "Stop a relay gracefully, as SIGTERM does", "--spread 1m")
-            .arg(seconds("spread", "Disconnect clients gradually over this period [default: AEP_DRAIN_SPREAD]")),
+        command("drain", "Stop a relay gracefully, as SIGTERM does", "--spread 1m").arg(seconds_argument(
+            "spread",
+            "Disconnect clients gradually over this period [default: AEP_DRAIN_SPREAD]",
+        )),
         command("ready", "Mark a relay as ready or not ready for load balancers", "off")
             .arg(ready.help("'on' marks the relay as ready; 'off' marks it as not ready")),
         command("reload", "Reload a relay's configuration, as SIGHUP does", "--admin-token-file admin-token").arg(
@@ -121,13 +129,16 @@ pub(super) fn commands() -> [Command; 9] {
         ),
         command("log", "Change a relay's log level temporarily", "debug --for 5m")
             .arg(filter.help("Log filter, such as debug or info,aep_relay::engine=trace"))
-            .arg(seconds("for", "How long to use this log filter before reverting, at most 1h [default: 10m]")),
+            .arg(seconds_argument(
+                "for",
+                "How long to use this log filter before reverting, at most 1h [default: 10m]",
+            )),
     ]
 }
 
 /// Defines one command. `example` holds the arguments of the example in its help.
 fn command(name: &'static str, about: &'static str, example: &str) -> Command {
-    let url = valued("admin-url", "URL", "URL of the relay's admin listener")
+    let url = value_argument("admin-url", "URL", "URL of the relay's admin listener")
         .env("AEP_ADMIN_URL")
         .hide_env_values(true)
         .default_value(URL_DEFAULT)
@@ -136,8 +147,8 @@ fn command(name: &'static str, about: &'static str, example: &str) -> Command {
     Command::new(name).about(about).after_help(help).args([url, json_flag()])
 }
 
-fn seconds(name: &'static str, help: &'static str) -> Arg {
-    valued(name, "DURATION", help).value_parser(|text: &str| {
+fn seconds_argument(name: &'static str, help: &'static str) -> Arg {
+    value_argument(name, "DURATION", help).value_parser(|text: &str| {
         let duration = parse_duration(text).filter(|duration| duration.subsec_nanos() == 0);
         duration.map(|duration| duration.as_secs()).ok_or("expected a duration in whole seconds, such as 30, 30s or 5m")
     })

@@ -7,10 +7,10 @@ use std::collections::HashMap;
 use std::fmt;
 
 use super::failover::SESSION_DATABASE;
-use super::listed::ListedSetting;
+use super::listing::ListedSetting;
 use super::setting::{ConfigError, Setting, Source};
 use super::table::{SettingRow, rows};
-use super::{ClusterSettings, CommandLine, Config, DatabaseUrl, Variables};
+use super::{ClusterSettings, CommandLine, Config, DatabaseUrl, EnvLookup};
 use crate::limits::core_settings::AllLimits;
 
 /// Why a reload failed. Displayed as one line per reason.
@@ -48,14 +48,14 @@ impl Config {
     pub(super) fn resolve_reload(
         &self,
         args: &CommandLine,
-        variable: Variables<'_>,
+        variable: EnvLookup<'_>,
     ) -> Result<(Self, Vec<&'static str>), ReloadError> {
-        let mut running = running(&self.listed, self.all_limits());
+        let mut running = running_values(&self.listed, self.all_limits());
         if !self.is_set("cores") {
             let value = self.cores.to_string();
             running.insert("cores", Setting { name: "cores".to_owned(), source: Source::Default, value });
         }
-        let resolve = |running| Self::resolve_with_running(args, variable, self.machine, running, &self.files);
+        let resolve = |running| Self::resolve_with_running_values(args, variable, self.machine, running, &self.files);
         let new = resolve(running).map_err(|error| {
             // An edit that needs a restart can also make a running default invalid. Report the edit, not the default.
             let edited = resolve(HashMap::new()).map(|restarted| edits_that_need_restart(self, &restarted));
@@ -75,13 +75,13 @@ impl Config {
             ("database-url", &self.database_url, &new.database_url),
             (SESSION_DATABASE, &self.failover.session_database_url, &new.failover.session_database_url),
         ] {
-            let [old, new] = [old, new].map(|url| url.as_ref().map(DatabaseUrl::without_renewable));
+            let [old, new] = [old, new].map(|url| url.as_ref().map(DatabaseUrl::restart_only_parts));
             if new != old && !needs_restart.contains(&name) {
                 needs_restart.push(name);
             }
         }
         let [old_cluster, new_cluster] =
-            [self, &new].map(|config| config.cluster.as_ref().map(ClusterSettings::without_renewable));
+            [self, &new].map(|config| config.cluster.as_ref().map(ClusterSettings::without_file_password));
         if new_cluster != old_cluster && needs_restart.is_empty() {
             needs_restart.push("cluster-password-file");
         }
@@ -112,12 +112,12 @@ impl Config {
 }
 
 /// Returns the running values of the unset limits that need a restart, or that the memory budget has determined.
-fn running(listed: &[ListedSetting], mut limits: AllLimits) -> HashMap<&'static str, Setting> {
+fn running_values(listed: &[ListedSetting], mut limits: AllLimits) -> HashMap<&'static str, Setting> {
     let is_default = |name| listed.iter().any(|setting| setting.name == name && setting.source == Source::Default);
-    let kept = rows().filter(|row| (!row.reloadable || row.takes_memory()) && is_default(row.flag));
+    let kept = rows().filter(|row| (!row.reloadable || row.counts_toward_memory_budget()) && is_default(row.flag));
     let setting = |row: &SettingRow| {
         let (name, value) =
-            (format!("{} (which cannot change without a restart)", row.flag), row.value_in(&mut limits)?);
+            (format!("{} (which cannot change without a restart)", row.flag), row.format_limit_value(&mut limits)?);
         Some((row.flag, Setting { name, source: Source::Default, value }))
     };
     kept.filter_map(setting).collect()
@@ -133,12 +133,12 @@ fn edits_that_need_restart(old: &Config, new: &Config) -> Vec<&'static str> {
 
 /// Refuses a reload that would turn authentication off.
 fn check_auth_stays_on(old: &Config, new: &Config) -> Result<(), ReloadError> {
-    if old.auth.is_some() && new.full_access().is_none() {
+    if old.auth.is_some() && new.full_access_token().is_none() {
         let problem = "removing [auth] would turn authentication off; keep an empty [auth] table, or restart \
                        the relay to run without authentication";
         return Err(ReloadError::Wrong(ConfigError::new(problem)));
     }
-    if old.token.is_some() && new.full_access().is_none() {
+    if old.token.is_some() && new.full_access_token().is_none() {
         return Err(ReloadError::Wrong(ConfigError::new(
             "the new configuration has no token and would turn authentication off; restore token-file, or restart \
                  the relay to run without a token",

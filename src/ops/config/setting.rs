@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue};
 
 use super::command::scope::SettingScope;
-use super::files::{FileReader, ReadFiles};
+use super::watched_files::{FileReader, LoadedFiles};
 use crate::base::text;
 use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
 
@@ -28,7 +28,7 @@ impl ConfigError {
     }
 
     /// Reports a usage error, using the first paragraph of clap's message.
-    pub(super) fn usage(error: &clap::Error) -> Self {
+    pub(super) fn from_usage_error(error: &clap::Error) -> Self {
         let text = error.to_string();
         let words: Vec<&str> = text.split("\n\n").next().unwrap_or_default().split_whitespace().skip(1).collect();
         let line = words.join(" ");
@@ -44,22 +44,22 @@ impl ConfigError {
     }
 
     /// Reports a problem with the file that a setting names.
-    pub(super) fn unusable(setting: &Setting, problem: &dyn fmt::Display, accepted: &str) -> Self {
+    pub(super) fn unusable_file(setting: &Setting, problem: &dyn fmt::Display, accepted: &str) -> Self {
         Self(format!("{} is {:?}: {problem}; accepted: {accepted}", setting.name, setting.value))
     }
 
-    fn value(setting: &Setting, accepted: &str) -> Self {
+    fn invalid_value(setting: &Setting, accepted: &str) -> Self {
         Self(format!("{} is {:?}; accepted: {accepted}", setting.name, setting.value))
     }
 
     /// Reports an error at a line of a file. Unprintable characters are escaped, but quotes are not.
-    pub(super) fn in_file(path: &str, line: usize, problem: &str) -> Self {
+    pub(super) fn at_line(path: &str, line: usize, problem: &str) -> Self {
         let problem = problem.escape_debug().to_string().replace("\\\"", "\"").replace("\\'", "'");
         Self(format!("{}:{line}: {problem}", path.escape_debug()))
     }
 
     /// Reports an invalid secret without showing its value.
-    pub(super) fn secret(name: &str, problem: &str, accepted: &str) -> Self {
+    pub(super) fn invalid_secret(name: &str, problem: &str, accepted: &str) -> Self {
         Self(format!("{name} {problem}; accepted: {accepted}"))
     }
 }
@@ -127,8 +127,8 @@ impl<'a> Settings<'a> {
         Self { files, ..self }
     }
 
-    pub(super) fn files_read(&self) -> ReadFiles {
-        self.files.finish(|flag| Some(self.given(flag)?.name))
+    pub(super) fn loaded_files(&self) -> LoadedFiles {
+        self.files.finish(|flag| Some(self.find(flag)?.name))
     }
 
     pub(super) const fn scope(&self) -> SettingScope {
@@ -152,14 +152,14 @@ impl<'a> Settings<'a> {
     }
 
     /// Returns the flag, or else the variable unless it is empty, or else the file entry.
-    pub(super) fn given(&self, flag: &str) -> Option<Setting> {
+    pub(super) fn find(&self, flag: &str) -> Option<Setting> {
         if !self.scope.includes(flag) {
             return None;
         }
         if let Some(value) = (self.flag)(flag) {
             return Some(Setting { name: format!("--{flag}"), source: Source::Flag, value });
         }
-        let name = variable_of(flag);
+        let name = flag_to_variable(flag);
         match self.variable(&name) {
             Some(value) => {
                 // Environment files and Kubernetes secrets often leave a line ending in the value.
@@ -172,39 +172,39 @@ impl<'a> Settings<'a> {
 
     /// Returns the raw value of an `AEP_` variable, unless it is empty or out of scope.
     pub(super) fn variable(&self, name: &str) -> Option<OsString> {
-        (self.variable)(name).filter(|value| !value.is_empty() && self.scope.includes(&flag_of(name)))
+        (self.variable)(name).filter(|value| !value.is_empty() && self.scope.includes(&variable_to_flag(name)))
     }
 
     /// Parses a setting, ignoring surrounding whitespace. `accepted` describes the valid values for the error.
-    pub(super) fn parsed<T>(
+    pub(super) fn parse_with<T>(
         &self,
         flag: &str,
         accepted: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Option<T>, ConfigError> {
-        let Some(setting) = self.given(flag) else { return Ok(None) };
-        parse(text::trim(&setting.value)).map(Some).ok_or_else(|| ConfigError::value(&setting, accepted))
+        let Some(setting) = self.find(flag) else { return Ok(None) };
+        parse(text::trim(&setting.value)).map(Some).ok_or_else(|| ConfigError::invalid_value(&setting, accepted))
     }
 
-    pub(super) fn switch(&self, flag: &str, default: bool) -> Result<bool, ConfigError> {
-        Ok(self.parsed(flag, "on or off, true or false, yes or no, 1 or 0", parse_switch)?.unwrap_or(default))
+    pub(super) fn read_switch(&self, flag: &str, default: bool) -> Result<bool, ConfigError> {
+        Ok(self.parse_with(flag, "on or off, true or false, yes or no, 1 or 0", parse_switch)?.unwrap_or(default))
     }
 
     /// Reads a setting that is one of two words. Returns whether it is `other` rather than `default`.
-    pub(super) fn either(&self, flag: &str, default: &str, other: &str) -> Result<bool, ConfigError> {
+    pub(super) fn read_binary_choice(&self, flag: &str, default: &str, other: &str) -> Result<bool, ConfigError> {
         let parse = |text: &str| [default, other].into_iter().find(|word| word.eq_ignore_ascii_case(text));
-        Ok(self.parsed(flag, &format!("{default} or {other}"), parse)? == Some(other))
+        Ok(self.parse_with(flag, &format!("{default} or {other}"), parse)? == Some(other))
     }
 
-    pub(super) fn path(&self, flag: &str) -> Result<Option<PathBuf>, ConfigError> {
-        self.given(flag).map(|setting| self.path_of(&setting)).transpose()
+    pub(super) fn read_path(&self, flag: &str) -> Result<Option<PathBuf>, ConfigError> {
+        self.find(flag).map(|setting| self.parse_path(&setting)).transpose()
     }
 
     /// Parses a path and expands a leading `~`, which a shell leaves alone in files, in quotes and after `--flag=`.
-    pub(super) fn path_of(&self, setting: &Setting) -> Result<PathBuf, ConfigError> {
+    pub(super) fn parse_path(&self, setting: &Setting) -> Result<PathBuf, ConfigError> {
         let text = &setting.value;
         if text.is_empty() || text.contains(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER) {
-            return Err(ConfigError::value(setting, "a UTF-8 path without control characters"));
+            return Err(ConfigError::invalid_value(setting, "a UTF-8 path without control characters"));
         }
         let path = PathBuf::from(text);
         // Earlier versions created a directory named `~`. Data stored there stays in use.
@@ -216,42 +216,52 @@ impl<'a> Settings<'a> {
             (Ok(_), None) => "~ cannot be expanded because HOME is not set",
             (Err(_), _) => "paths that start with ~USER are not supported",
         };
-        Err(ConfigError::unusable(setting, &problem, "an absolute path"))
+        Err(ConfigError::unusable_file(setting, &problem, "an absolute path"))
     }
 
     /// Reads and decodes the text file that a setting names.
     pub(super) fn read_file(&self, setting: &Setting, bytes_max: u64, accepted: &str) -> Result<String, ConfigError> {
-        let text = text::decode(&self.read_bytes(setting, bytes_max, accepted)?);
-        text.map_err(|error| ConfigError::unusable(setting, &error, accepted))
+        let text = text::decode(&self.read_file_bytes(setting, bytes_max, accepted)?);
+        text.map_err(|error| ConfigError::unusable_file(setting, &error, accepted))
     }
 
     /// Reads the file that a setting names, and records it so that the relay can notice a change.
-    pub(super) fn read_bytes(&self, setting: &Setting, bytes_max: u64, accepted: &str) -> Result<Vec<u8>, ConfigError> {
-        let content = self.files.read(&setting.name, self.path_of(setting)?, bytes_max);
-        content.map_err(|error| ConfigError::unusable(setting, &error, accepted))
+    pub(super) fn read_file_bytes(
+        &self,
+        setting: &Setting,
+        bytes_max: u64,
+        accepted: &str,
+    ) -> Result<Vec<u8>, ConfigError> {
+        let content = self.files.read(&setting.name, self.parse_path(setting)?, bytes_max);
+        content.map_err(|error| ConfigError::unusable_file(setting, &error, accepted))
     }
 
-    pub(super) fn port(&self, flag: &str, default: u16) -> Result<u16, ConfigError> {
+    pub(super) fn read_port(&self, flag: &str, default: u16) -> Result<u16, ConfigError> {
         // Kubernetes sets `{SERVICE}_PORT=tcp://…` for each Service, and one may be named `aep`.
-        let linked = |setting: Setting| setting.name == variable_of(flag) && setting.value.starts_with("tcp://");
-        let accepted = if self.given(flag).is_some_and(linked) {
+        let linked = |setting: Setting| setting.name == flag_to_variable(flag) && setting.value.starts_with("tcp://");
+        let accepted = if self.find(flag).is_some_and(linked) {
             "0 to 65535 (0 takes any free port); Kubernetes sets AEP_PORT to a tcp:// URL when a Service is named aep; \
              set AEP_PORT yourself in the container's env, or set enableServiceLinks: false, or rename the Service"
         } else {
             "0 to 65535 (0 takes any free port)"
         };
-        let port = self.parsed(flag, accepted, |text| u16::try_from(parse_integer(text)?).ok())?;
+        let port = self.parse_with(flag, accepted, |text| u16::try_from(parse_integer(text)?).ok())?;
         Ok(port.unwrap_or(default))
     }
 
-    pub(super) fn count(&self, flag: &str, default: usize, range: RangeInclusive<usize>) -> Result<usize, ConfigError> {
+    pub(super) fn read_count(
+        &self,
+        flag: &str,
+        default: usize,
+        range: RangeInclusive<usize>,
+    ) -> Result<usize, ConfigError> {
         let accepted = format!("a count from {} to {}", range.start(), range.end());
-        let count = self.parsed(flag, &accepted, |text| parse_integer(text).filter(|n| range.contains(n)))?;
+        let count = self.parse_with(flag, &accepted, |text| parse_integer(text).filter(|n| range.contains(n)))?;
         Ok(count.unwrap_or(default))
     }
 
     /// Reads a size. `why` explains a minimum that depends on other settings, or is empty.
-    pub(super) fn bytes(
+    pub(super) fn read_size(
         &self,
         flag: &str,
         default: usize,
@@ -264,11 +274,11 @@ impl<'a> Settings<'a> {
             range.start(),
             range.end()
         );
-        let bytes = self.parsed(flag, &accepted, |text| parse_bytes(text).filter(|n| range.contains(n)))?;
+        let bytes = self.parse_with(flag, &accepted, |text| parse_bytes(text).filter(|n| range.contains(n)))?;
         Ok(bytes.unwrap_or(default))
     }
 
-    pub(super) fn seconds(
+    pub(super) fn read_duration(
         &self,
         flag: &str,
         default: Duration,
@@ -280,18 +290,18 @@ impl<'a> Settings<'a> {
             max.as_secs_f64()
         );
         let time =
-            self.parsed(flag, &accepted, |text| parse_duration(text).filter(|time| (min..=max).contains(time)))?;
+            self.parse_with(flag, &accepted, |text| parse_duration(text).filter(|time| (min..=max).contains(time)))?;
         Ok(time.unwrap_or(default))
     }
 }
 
 /// `max-body` → `AEP_MAX_BODY`.
-pub(super) fn variable_of(flag: &str) -> String {
+pub(super) fn flag_to_variable(flag: &str) -> String {
     format!("AEP_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
 
 /// `AEP_MAX_BODY` → `max-body`.
-pub(super) fn flag_of(variable: &str) -> String {
+pub(super) fn variable_to_flag(variable: &str) -> String {
     variable.trim_start_matches("AEP_").to_ascii_lowercase().replace('_', "-")
 }
 
@@ -302,10 +312,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_refusal_is_one_printable_line(value in any::<String>()) {
+        fn a_config_error_is_one_printable_line(value in any::<String>()) {
             let given = |_: &str| Some(value.clone());
             let settings = Settings::new(&given, &|_| None);
-            let refused = settings.parsed::<()>("x", "nothing", |_| None).unwrap_err();
+            let refused = settings.parse_with::<()>("x", "nothing", |_| None).unwrap_err();
             prop_assert!(refused.to_string().chars().all(|c| !c.is_control()));
         }
     }

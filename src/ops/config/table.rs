@@ -21,7 +21,7 @@ pub(super) mod tls;
 
 use std::time::Duration;
 
-use super::setting::{ConfigError, Settings, variable_of};
+use super::setting::{ConfigError, Settings, flag_to_variable};
 use crate::base::listen_address::UNIX;
 use crate::limits::core_settings::AllLimits;
 use crate::limits::{self, FRAMING_BYTES, Limits};
@@ -559,12 +559,12 @@ const TABLE: &[SettingRow] = &[
 ];
 
 impl SettingRow {
-    pub(super) fn variable(&self) -> String {
-        variable_of(self.flag)
+    pub(super) fn variable_name(&self) -> String {
+        flag_to_variable(self.flag)
     }
 
     /// Returns whether the setting limits memory that the budget counts.
-    pub(super) fn takes_memory(&self) -> bool {
+    pub(super) fn counts_toward_memory_budget(&self) -> bool {
         matches!(self.kind, SettingKind::Memory { .. }) || MEMORY_FACTORS.contains(&self.flag)
     }
 
@@ -580,7 +580,7 @@ impl SettingRow {
     }
 
     pub(super) fn default_text(&self) -> String {
-        let default = || format!("default {}", self.value_in(&mut AllLimits::default()).unwrap_or_default());
+        let default = || format!("default {}", self.format_limit_value(&mut AllLimits::default()).unwrap_or_default());
         self.default.map_or_else(default, str::to_owned)
     }
 
@@ -590,19 +590,19 @@ impl SettingRow {
     }
 
     /// Formats the setting's value in `limits`, or returns `None` if the setting is not a limit.
-    pub(super) fn value_in(&self, limits: &mut AllLimits) -> Option<String> {
+    pub(super) fn format_limit_value(&self, limits: &mut AllLimits) -> Option<String> {
         Some(match self.kind {
             SettingKind::Custom(_) => return None,
             SettingKind::Switch { field } => if *field(limits) { "on" } else { "off" }.to_owned(),
             SettingKind::Count { field, .. } | SettingKind::CountLike { field, .. } => field(limits).to_string(),
-            SettingKind::Bytes { field, .. } | SettingKind::Memory { field, .. } => in_units(*field(limits)),
+            SettingKind::Bytes { field, .. } | SettingKind::Memory { field, .. } => format_size(*field(limits)),
             SettingKind::Seconds { field, .. } => field(limits).as_secs_f64().to_string(),
         })
     }
 }
 
 /// Formats a size with the largest unit that divides it.
-pub(super) fn in_units(bytes: usize) -> String {
+pub(super) fn format_size(bytes: usize) -> String {
     let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let whole = units.iter().find(|(_, shift)| bytes != 0 && bytes.trailing_zeros() >= *shift);
     whole.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
@@ -629,19 +629,19 @@ pub(super) fn resolve_limit_rows(
             SettingKind::Custom(_) | SettingKind::CountLike { .. } | SettingKind::Memory { .. } => {}
             SettingKind::Switch { field } => {
                 let field = field(&mut limits);
-                *field = settings.switch(row.flag, *field)?;
+                *field = settings.read_switch(row.flag, *field)?;
             }
             SettingKind::Count { field, max } => {
                 let field = field(&mut limits);
-                *field = settings.count(row.flag, *field, 1..=max)?;
+                *field = settings.read_count(row.flag, *field, 1..=max)?;
             }
             SettingKind::Bytes { field, max } => {
                 let field = field(&mut limits);
-                *field = settings.bytes(row.flag, *field, 1..=max, "")?;
+                *field = settings.read_size(row.flag, *field, 1..=max, "")?;
             }
             SettingKind::Seconds { field, range } => {
                 let field = field(&mut limits);
-                *field = settings.seconds(row.flag, *field, range)?;
+                *field = settings.read_duration(row.flag, *field, range)?;
             }
         }
     }
@@ -654,14 +654,14 @@ pub(super) fn resolve_limit_rows(
             | SettingKind::Seconds { .. } => {}
             SettingKind::CountLike { field, other } => {
                 let default = other(&limits);
-                *field(&mut limits) = settings.count(row.flag, default, 1..=COUNT_MAX)?;
+                *field(&mut limits) = settings.read_count(row.flag, default, 1..=COUNT_MAX)?;
             }
             SettingKind::Memory { field, min, why } => {
                 let min = min(&limits, cores);
                 let field = field(&mut limits);
                 let default =
                     if FIXED_QUEUES.contains(&row.flag) { scaled(*field).min(*field) } else { scaled(*field) };
-                *field = settings.bytes(row.flag, default.max(min), min..=BYTES_MAX, why)?;
+                *field = settings.read_size(row.flag, default.max(min), min..=BYTES_MAX, why)?;
             }
         }
     }

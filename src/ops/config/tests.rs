@@ -15,12 +15,12 @@ fn resolve_with(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Conf
     Config::resolve(&raw, &|name| environment.get(name).map(|value| OsString::from(*value)), MACHINE)
 }
 
-fn refused(arguments: &[&str], environment: &[(&str, &str)]) -> String {
+fn resolve_error_message(arguments: &[&str], environment: &[(&str, &str)]) -> String {
     resolve_with(arguments, environment).unwrap_err().to_string()
 }
 
 /// `(flag without dashes, variable, documented default)` of every setting, from its help.
-fn documented() -> Vec<(String, String, String)> {
+fn documented_settings() -> Vec<(String, String, String)> {
     let command = table::command_line::command();
     let described = command.get_arguments().filter(|argument| argument.get_help_heading().is_some());
     described
@@ -34,13 +34,13 @@ fn documented() -> Vec<(String, String, String)> {
 }
 
 #[test]
-fn nothing_given_gives_the_documented_defaults() {
+fn empty_configuration_uses_the_documented_defaults() {
     let config = resolve_with(&[], &[]).unwrap();
     assert_eq!(config.address().to_string(), "127.0.0.1:8787");
     assert!(config.token.is_none());
     assert_eq!(config.cores, 2);
     assert_eq!(config.origins, Origins::Any);
-    let expected = Limits { connections_max: MACHINE.connections(2), ..Limits::default() };
+    let expected = Limits { connections_max: MACHINE.connection_capacity(2), ..Limits::default() };
     assert_eq!(config.limits, expected);
     assert!(config.warnings().is_empty());
     assert_eq!(config.hosts, None);
@@ -49,10 +49,10 @@ fn nothing_given_gives_the_documented_defaults() {
 #[test]
 fn every_flag_names_its_variable_and_its_true_default() {
     let plain = resolve_with(&[], &[]).unwrap();
-    let all = documented();
+    let all = documented_settings();
     assert_eq!(all.len(), rows().count());
     for (flag, variable, default) in all {
-        assert_eq!(setting::variable_of(&flag), variable);
+        assert_eq!(setting::flag_to_variable(&flag), variable);
         let Some(value) = default.strip_prefix("default ") else {
             assert!(default.starts_with("default: "), "{flag}: {default}");
             continue;
@@ -77,12 +77,12 @@ fn is_quoted_in_errors(flag: &str) -> bool {
 
 #[test]
 fn every_setting_is_read_from_its_flag_and_its_variable_and_refused_under_that_name() {
-    for (flag, variable, _) in documented().into_iter().filter(|(flag, ..)| is_quoted_in_errors(flag)) {
+    for (flag, variable, _) in documented_settings().into_iter().filter(|(flag, ..)| is_quoted_in_errors(flag)) {
         let flag = format!("--{flag}");
         let nonsense = "a=b\n=c/";
-        let by_flag = refused(&[&format!("{flag}={nonsense}")], &[(&variable, "ignored")]);
+        let by_flag = resolve_error_message(&[&format!("{flag}={nonsense}")], &[(&variable, "ignored")]);
         assert!(by_flag.starts_with(&format!("{flag} is \"a=b\\n=c/\"")), "{by_flag}");
-        let by_variable = refused(&[], &[(&variable, nonsense)]);
+        let by_variable = resolve_error_message(&[], &[(&variable, nonsense)]);
         assert!(by_variable.starts_with(&format!("{variable} is \"a=b\\n=c/\"")), "{by_variable}");
         assert!(by_variable.contains("; accepted: "), "{by_variable}");
     }
@@ -109,7 +109,7 @@ fn flags_may_precede_or_follow_a_subcommand_and_the_last_wins() {
 }
 
 #[test]
-fn every_command_for_accounts_is_understood() {
+fn every_account_command_is_parsed() {
     let written = |arguments: &[&str]| match resolve_with(arguments, &[]).unwrap().command {
         Some(CliCommand::Accounts(command)) => command,
         other => panic!("{other:?}"),
@@ -135,7 +135,7 @@ fn the_url_of_a_database_is_checked_and_never_shown() {
     assert_eq!(config.database_url.as_ref().map(DatabaseUrl::secret), Some(url));
     assert!(!format!("{config:?}").contains("hunter2"));
     for url in ["ada:hunter2@db.example", "mysql://ada:hunter2@db", "postgres://ada:hunter2@db/a b"] {
-        let line = refused(&[], &[("AEP_DATABASE_URL", url)]);
+        let line = resolve_error_message(&[], &[("AEP_DATABASE_URL", url)]);
         assert!(line.starts_with("AEP_DATABASE_URL "), "{line}");
         assert!(!line.contains("hunter2"));
     }
@@ -143,8 +143,8 @@ fn the_url_of_a_database_is_checked_and_never_shown() {
 
 #[test]
 fn the_admin_listener_needs_a_port_of_its_own() {
-    assert!(refused(&["--admin=8787"], &[]).starts_with("AEP_ADMIN uses the same port as AEP_PORT"));
-    assert!(refused(&["--admin=1", "--port=1"], &[]).contains("another port"));
+    assert!(resolve_error_message(&["--admin=8787"], &[]).starts_with("AEP_ADMIN uses the same port as AEP_PORT"));
+    assert!(resolve_error_message(&["--admin=1", "--port=1"], &[]).contains("another port"));
     assert!(resolve_with(&["--admin=0", "--port=0"], &[]).is_ok());
 }
 
@@ -155,22 +155,28 @@ fn a_flag_wins_over_a_variable_and_an_empty_variable_is_unset() {
     assert_eq!(config.limits.buffer_events_max, 10_000);
     assert_eq!(resolve_with(&[], &[("AEP_PORT", "2")]).unwrap().port, 2);
     assert_eq!(resolve_with(&["--port=1", "--port=3"], &[]).unwrap().port, 3);
-    assert!(refused(&["--port="], &[]).starts_with("--port is \"\""));
-    for (_, variable, _) in documented() {
+    assert!(resolve_error_message(&["--port="], &[]).starts_with("--port is \"\""));
+    for (_, variable, _) in documented_settings() {
         assert!(resolve_with(&[], &[(&variable, "")]).is_ok(), "{variable}");
     }
 }
 
 #[test]
-fn a_refusal_names_setting_value_and_what_is_accepted() {
+fn an_error_names_the_setting_its_value_and_the_accepted_values() {
     assert_eq!(
-        refused(&[], &[("AEP_PORT", "65536")]),
+        resolve_error_message(&[], &[("AEP_PORT", "65536")]),
         "AEP_PORT is \"65536\"; accepted: 0 to 65535 (0 takes any free port)"
     );
-    assert_eq!(refused(&["--buffer", "0"], &[]), "--buffer is \"0\"; accepted: a count from 1 to 4294967295");
-    assert_eq!(refused(&["--port", "-1"], &[]), "--port is \"-1\"; accepted: 0 to 65535 (0 takes any free port)");
     assert_eq!(
-        refused(&[], &[("AEP_HEARTBEAT", "26")]),
+        resolve_error_message(&["--buffer", "0"], &[]),
+        "--buffer is \"0\"; accepted: a count from 1 to 4294967295"
+    );
+    assert_eq!(
+        resolve_error_message(&["--port", "-1"], &[]),
+        "--port is \"-1\"; accepted: 0 to 65535 (0 takes any free port)"
+    );
+    assert_eq!(
+        resolve_error_message(&[], &[("AEP_HEARTBEAT", "26")]),
         "AEP_HEARTBEAT is \"26\"; accepted: a duration in seconds, from 1 to 25, optionally with a unit such as \
          ms, s, m or h"
     );
@@ -178,7 +184,7 @@ fn a_refusal_names_setting_value_and_what_is_accepted() {
 
 #[test]
 fn every_count_and_size_is_at_least_one() {
-    for (flag, variable, default) in documented() {
+    for (flag, variable, default) in documented_settings() {
         let number =
             default.strip_prefix("default ").is_some_and(|value| value.starts_with(|c: char| c.is_ascii_digit()));
         if number
@@ -194,7 +200,7 @@ fn every_count_and_size_is_at_least_one() {
 }
 
 #[test]
-fn addresses_of_both_families_and_localhost_are_hosts() {
+fn host_accepts_ipv4_ipv6_and_localhost() {
     for (text, address, shown) in [
         ("0.0.0.0", "0.0.0.0:8787", "0.0.0.0"),
         ("::1", "[::1]:8787", "[::1]"),
@@ -207,9 +213,12 @@ fn addresses_of_both_families_and_localhost_are_hosts() {
         assert_eq!(config.address().to_string(), address);
         assert_eq!(config.host.to_string(), shown);
     }
-    assert_eq!(Host::look_up("localhost"), Some(Ipv4Addr::LOCALHOST.into()));
+    assert_eq!(Host::resolve_name("localhost"), Some(Ipv4Addr::LOCALHOST.into()));
     for text in ["0", "0x0", "127.0.0.1:80", "[127.0.0.1]", "::1]", "256.0.0.1", ":: 1"] {
-        assert!(refused(&[], &[("AEP_HOST", text)]).contains("accepted: an IPv4 or IPv6 address"), "{text}");
+        assert!(
+            resolve_error_message(&[], &[("AEP_HOST", text)]).contains("accepted: an IPv4 or IPv6 address"),
+            "{text}"
+        );
     }
 }
 
@@ -236,7 +245,7 @@ fn a_limit_too_small_for_the_largest_event_is_refused_with_the_reason() {
         ("AEP_BUFFER_BYTES", 2 * 4 * body, "four times AEP_MAX_BODY for each core"),
     ] {
         assert!(resolve_with(&[], &[(variable, &least.to_string())]).is_ok(), "{variable}");
-        let line = refused(&[], &[(variable, &(least - 1).to_string())]);
+        let line = resolve_error_message(&[], &[(variable, &(least - 1).to_string())]);
         assert!(line.contains(&format!("from {least} ({why})")), "{line}");
     }
     assert_eq!(FRAMING_BYTES, 65_536);
@@ -244,7 +253,7 @@ fn a_limit_too_small_for_the_largest_event_is_refused_with_the_reason() {
 }
 
 #[test]
-fn times_may_be_fractions_of_a_second() {
+fn durations_may_be_fractions_of_a_second() {
     let limits = resolve_with(&["--head-time=0.2"], &[("AEP_HEARTBEAT", "1.5")]).unwrap().limits;
     assert_eq!(limits.head_time, Duration::from_millis(200));
     assert_eq!(limits.heartbeat_interval, Duration::from_millis(1500));
@@ -253,7 +262,7 @@ fn times_may_be_fractions_of_a_second() {
 #[test]
 fn a_token_that_cannot_be_sent_is_refused_without_being_shown() {
     for token in ["two words", "tab\there", "ünicode-hunter2", &"x".repeat(1025)] {
-        let line = refused(&[], &[("AEP_TOKEN", token)]);
+        let line = resolve_error_message(&[], &[("AEP_TOKEN", token)]);
         assert!(line.starts_with("AEP_TOKEN is invalid; accepted: 1 to 1024"), "{line}");
         assert!(!line.contains(token));
     }
@@ -275,7 +284,7 @@ fn a_push_url_is_http_or_https_without_a_path() {
 
 #[test]
 fn two_variables_for_one_token_are_refused() {
-    let line = refused(&[], &[("AEP_TOKEN", "hunter2"), ("AEP_TOKEN_FILE", "hunter3")]);
+    let line = resolve_error_message(&[], &[("AEP_TOKEN", "hunter2"), ("AEP_TOKEN_FILE", "hunter3")]);
     assert_eq!(line, "AEP_TOKEN_FILE and AEP_TOKEN are both set; unset one of them");
 }
 
@@ -306,11 +315,11 @@ fn without_a_token_the_notice_says_who_has_access() {
 }
 
 #[test]
-fn a_port_that_kubernetes_has_set_is_refused_with_where_it_comes_from() {
-    let line = refused(&[], &[("AEP_PORT", "tcp://10.0.0.1:8787")]);
+fn a_port_variable_set_by_kubernetes_is_rejected_with_an_explanation() {
+    let line = resolve_error_message(&[], &[("AEP_PORT", "tcp://10.0.0.1:8787")]);
     assert!(line.contains("Kubernetes") && line.contains("enableServiceLinks"), "{line}");
-    assert!(!refused(&["--port=tcp://10.0.0.1:8787"], &[]).contains("Kubernetes"));
-    assert!(!refused(&[], &[("AEP_PORT", "http")]).contains("Kubernetes"));
+    assert!(!resolve_error_message(&["--port=tcp://10.0.0.1:8787"], &[]).contains("Kubernetes"));
+    assert!(!resolve_error_message(&[], &[("AEP_PORT", "http")]).contains("Kubernetes"));
     assert!(resolve_with(&["--port=1"], &[("AEP_PORT", "tcp://10.0.0.1:8787")]).is_ok());
 }
 
@@ -321,19 +330,19 @@ fn the_listen_address_is_an_allowed_host() {
     {
         let hosts = resolve_with(&["--host", host, "--hosts=relay.example"], &[]).unwrap().hosts.unwrap();
         assert!(
-            hosts.include(own.as_bytes()) && hosts.include(b"relay.example") && !hosts.include(b"evil.test"),
+            hosts.allows(own.as_bytes()) && hosts.allows(b"relay.example") && !hosts.allows(b"evil.test"),
             "{host}"
         );
     }
 }
 
 #[test]
-fn the_documented_headroom_of_descriptors_is_the_real_one() {
+fn documented_descriptor_headroom_matches_the_code() {
     let machine = Machine { cores: 1, descriptors: 1000, memory: 64 << 30 };
-    assert_eq!(machine.connections(3), 1000 - 64 - 3 * 16);
+    assert_eq!(machine.connection_capacity(3), 1000 - 64 - 3 * 16);
 }
 
-fn within(memory: &str, arguments: &[&str]) -> Config {
+fn config_with_memory(memory: &str, arguments: &[&str]) -> Config {
     resolve_with(arguments, &[("AEP_MEMORY", memory)]).unwrap()
 }
 
@@ -342,7 +351,7 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
     let whole = resolve_with(&[], &[]).unwrap();
     assert_eq!(whole.memory, 15 << 30);
     for memory in [100, 225, 768, 3000usize] {
-        let config = within(&format!("{memory}MiB"), &[]);
+        let config = config_with_memory(&format!("{memory}MiB"), &[]);
         let total = config.budget().total_bytes();
         assert!(total <= memory << 20 && total > (memory << 20) / 100 * 98, "{memory}: {}", config.budget());
         assert!(config.warnings().is_empty(), "{:?}", config.warnings());
@@ -353,8 +362,8 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
         assert!((backlog * most).abs_diff(connections * all) < most.max(all) || memory < 300, "{memory}");
     }
     assert!(!whole.notices().iter().any(|line| line.contains("AEP_MEMORY")));
-    assert_eq!(within("3000MiB", &[]).limits.body_bytes_max, 16 << 20);
-    assert!(within("225MiB", &[]).limits.body_bytes_max > 4 << 20);
+    assert_eq!(config_with_memory("3000MiB", &[]).limits.body_bytes_max, 16 << 20);
+    assert!(config_with_memory("225MiB", &[]).limits.body_bytes_max > 4 << 20);
 }
 
 #[test]
@@ -375,18 +384,18 @@ fn unset_totals_grow_with_the_memory_budget() {
     // An explicit limit is kept, and the others grow only as far as the rest of the budget allows.
     let beside = resolve("2", "64GiB", "--buffer-bytes=56GiB");
     assert!(((1 << 30)..(2 << 30)).contains(&beside.remembered_bytes_max), "{}", beside.remembered_bytes_max);
-    assert_eq!(within("512GiB", &[]).limits.connections_max, MACHINE.connections(2));
+    assert_eq!(config_with_memory("512GiB", &[]).limits.connections_max, MACHINE.connection_capacity(2));
 }
 
 #[test]
 fn explicit_limits_are_kept_and_defaults_shrink() {
-    let alone = within("768MiB", &[]).limits;
-    let beside = within("768MiB", &["--backlog-bytes=300MiB"]);
+    let alone = config_with_memory("768MiB", &[]).limits;
+    let beside = config_with_memory("768MiB", &["--backlog-bytes=300MiB"]);
     assert_eq!(beside.limits.backlog_bytes_max, 300 << 20);
     assert!(beside.limits.replay_bytes_max < alone.replay_bytes_max);
     assert!(beside.budget().total_bytes() <= 768 << 20 && beside.warnings().is_empty());
 
-    let over = within("225MiB", &["--backlog-bytes=300MiB"]).warnings();
+    let over = config_with_memory("225MiB", &["--backlog-bytes=300MiB"]).warnings();
     assert!(
         over.len() == 1
             && over[0].contains("AEP_MEMORY is 225 MiB, but the other limits let the relay use more (at most "),
@@ -396,7 +405,7 @@ fn explicit_limits_are_kept_and_defaults_shrink() {
 }
 
 #[test]
-fn the_memory_is_three_quarters_of_the_machine_s_unless_set() {
+fn memory_budget_defaults_to_three_quarters_of_the_machines_memory() {
     let small = Machine { memory: 400 << 20, ..MACHINE };
     let config = Config::resolve(&CommandLine::default(), &|_| None, small).unwrap();
     assert_eq!(config.memory, 300 << 20);
@@ -407,7 +416,7 @@ fn the_memory_is_three_quarters_of_the_machine_s_unless_set() {
 struct TomlFile(PathBuf);
 
 impl TomlFile {
-    fn holding(name: &str, text: &str) -> Self {
+    fn with_text(name: &str, text: &str) -> Self {
         let path = std::env::temp_dir().join(format!("aep-relay-{name}-{}.toml", uuid::Uuid::new_v4()));
         std::fs::write(&path, text).unwrap();
         Self(path)
@@ -425,8 +434,8 @@ impl Drop for TomlFile {
 }
 
 #[test]
-fn a_flag_wins_over_a_variable_and_that_over_the_file() {
-    let file = TomlFile::holding("order", "buffer = 1\nmax-batch = 1\nport = 1\nmax-body = 1048576\n");
+fn flags_override_variables_and_variables_override_the_file() {
+    let file = TomlFile::with_text("order", "buffer = 1\nmax-batch = 1\nport = 1\nmax-body = 1048576\n");
     let config = resolve_with(
         &["--buffer=3", "--config", file.path()],
         &[("AEP_BUFFER", "2"), ("AEP_MAX_BATCH", "2"), ("AEP_PORT", "")],
@@ -451,27 +460,29 @@ fn a_flag_wins_over_a_variable_and_that_over_the_file() {
 
 #[test]
 fn every_setting_is_read_from_the_file_and_refused_with_its_line() {
-    for (flag, ..) in documented().into_iter().filter(|(flag, ..)| flag != "config" && is_quoted_in_errors(flag)) {
-        let file = TomlFile::holding(&flag, &format!("\n{flag} = \"a=b\\n=c/\""));
-        let line = refused(&[], &[("AEP_CONFIG", file.path())]);
+    for (flag, ..) in
+        documented_settings().into_iter().filter(|(flag, ..)| flag != "config" && is_quoted_in_errors(flag))
+    {
+        let file = TomlFile::with_text(&flag, &format!("\n{flag} = \"a=b\\n=c/\""));
+        let line = resolve_error_message(&[], &[("AEP_CONFIG", file.path())]);
         assert!(line.starts_with(&format!("{}:2: {flag} is \"a=b\\n=c/\"", file.path())), "{line}");
         assert!(line.contains("; accepted: "), "{line}");
     }
 }
 
 #[test]
-fn the_token_itself_wins_over_the_name_of_its_file_in_the_configuration_file() {
-    let file = TomlFile::holding("token", "token-file = \"/nowhere\"");
+fn token_variable_overrides_token_file_in_the_configuration_file() {
+    let file = TomlFile::with_text("token", "token-file = \"/nowhere\"");
     let config = resolve_with(&["--config", file.path()], &[("AEP_TOKEN", "hunter2")]).unwrap();
     let token = config.settings().iter().find(|row| row.name == "token").unwrap();
     assert_eq!((&*token.value, token.source), ("set", Source::Environment));
-    assert!(refused(&["--config", file.path()], &[]).contains(":1: token-file is \"/nowhere\": "));
+    assert!(resolve_error_message(&["--config", file.path()], &[]).contains(":1: token-file is \"/nowhere\": "));
 }
 
 #[test]
 fn an_endless_missing_or_unreadable_file_is_refused() {
     for path in ["/dev/zero", "/nowhere/relay.toml", "/"] {
-        let line = refused(&["--config", path], &[]);
+        let line = resolve_error_message(&["--config", path], &[]);
         assert!(
             line.starts_with(&format!("--config is {path:?}: ")) && line.contains("; accepted: the path"),
             "{line}"
@@ -480,8 +491,12 @@ fn an_endless_missing_or_unreadable_file_is_refused() {
 }
 
 /// Starts with the file `before`, then reloads it as `after`.
-fn reloaded(environment: &[(&str, &str)], before: &str, after: &str) -> Result<(Config, Vec<&'static str>), String> {
-    let file = TomlFile::holding("reload", before);
+fn start_and_reload(
+    environment: &[(&str, &str)],
+    before: &str,
+    after: &str,
+) -> Result<(Config, Vec<&'static str>), String> {
+    let file = TomlFile::with_text("reload", before);
     let raw = CommandLine::parse(["aep-relay", "--config", file.path()]).unwrap();
     let variable = |name: &str| environment.iter().find(|(of, _)| *of == name).map(|(_, value)| OsString::from(value));
     let running = Config::resolve(&raw, &variable, MACHINE).unwrap();
@@ -493,19 +508,19 @@ fn reloaded(environment: &[(&str, &str)], before: &str, after: &str) -> Result<(
 fn a_reload_keeps_defaults_that_need_a_restart() {
     // With little memory, each default depends on all other limits.
     let short = [("AEP_MEMORY", "300MiB")];
-    let (config, changed) = reloaded(&short, "max-body = \"4MiB\"", "max-body = \"2MiB\"\nbuffer = 7").unwrap();
+    let (config, changed) = start_and_reload(&short, "max-body = \"4MiB\"", "max-body = \"2MiB\"\nbuffer = 7").unwrap();
     assert_eq!(changed, ["buffer", "max-body"]);
     assert_eq!(config.limits.body_bytes_max, 2 << 20);
     assert_eq!(config.limits.write_queue_bytes_max, (4 << 20) + FRAMING_BYTES);
-    let raised = reloaded(&short, "max-body = \"2MiB\"", "max-body = \"3MiB\"").unwrap_err();
+    let raised = start_and_reload(&short, "max-body = \"2MiB\"", "max-body = \"3MiB\"").unwrap_err();
     assert!(
         raised.starts_with("queue-bytes (which cannot change without a restart) is \"2112KiB\"; accepted: a size "),
         "{raised}"
     );
-    let unset = reloaded(&short, "session-max-open = 5", "").unwrap_err();
+    let unset = start_and_reload(&short, "session-max-open = 5", "").unwrap_err();
     assert_eq!(unset, "session-max-open was changed, which needs a restart");
     assert_eq!(
-        reloaded(&short, "buffer = 10000", "").unwrap().1,
+        start_and_reload(&short, "buffer = 10000", "").unwrap().1,
         Vec::<&str>::new(),
         "the old value equals the default"
     );
@@ -515,7 +530,10 @@ fn a_reload_keeps_defaults_that_need_a_restart() {
 fn a_refused_reload_names_the_edited_setting_instead_of_a_default_that_no_longer_fits() {
     let small = [("AEP_MEMORY", "800MiB")];
     for (edit, name) in [("sessions = true", "sessions"), ("devices = true", "devices"), ("cores = 4", "cores")] {
-        assert_eq!(reloaded(&small, "", edit).unwrap_err(), format!("{name} was changed, which needs a restart"));
+        assert_eq!(
+            start_and_reload(&small, "", edit).unwrap_err(),
+            format!("{name} was changed, which needs a restart")
+        );
     }
 }
 
@@ -531,28 +549,29 @@ fn every_switch_accepts_the_usual_words_in_any_case() {
 }
 
 #[test]
-fn values_are_accepted_as_people_type_them() {
-    let file = TomlFile::holding("typed", "idle-time = '5m'\nlog-format = 'JSON'\nhosts = ['a.example', 'b.example']");
+fn values_are_accepted_in_common_notations() {
+    let file =
+        TomlFile::with_text("typed", "idle-time = '5m'\nlog-format = 'JSON'\nhosts = ['a.example', 'b.example']");
     let arguments = ["--config", file.path(), "--head-time", "20s", "--memory", "1GB", "--data-dir", "sessions"];
     let config = resolve_with(&arguments, &[("AEP_TOKEN", "\u{feff}hunter2\r\n")]).unwrap();
     assert_eq!([config.limits.head_time.as_secs(), config.limits.keep_alive_time.as_secs()], [20, 300]);
     assert_eq!((config.memory, config.log_format), (1_000_000_000, LogFormat::Json));
     assert_eq!((config.command, config.data_dir), (None, "sessions".into()));
     assert_eq!(config.token, Token::parse(b"hunter2"));
-    assert!(config.hosts.unwrap().include(b"b.example"));
+    assert!(config.hosts.unwrap().allows(b"b.example"));
 }
 
 #[test]
 fn a_blank_secret_is_refused_rather_than_treated_as_unset() {
     for name in ["AEP_TOKEN", "AEP_TOKEN_FILE", "AEP_ADMIN_TOKEN", "AEP_CONFIG"] {
-        assert!(refused(&[], &[(name, "\r\n")]).starts_with(name));
+        assert!(resolve_error_message(&[], &[(name, "\r\n")]).starts_with(name));
     }
 }
 
 #[test]
 fn a_tilde_that_cannot_be_expanded_is_refused() {
-    assert!(refused(&["--snapshot=~/s"], &[]).contains("HOME is not set"));
-    assert!(refused(&["backup", "~ada/copy"], &[("HOME", "/home/ada")]).contains("~USER"));
+    assert!(resolve_error_message(&["--snapshot=~/s"], &[]).contains("HOME is not set"));
+    assert!(resolve_error_message(&["backup", "~ada/copy"], &[("HOME", "/home/ada")]).contains("~USER"));
 }
 
 #[test]
@@ -566,7 +585,7 @@ fn a_flag_without_effect_causes_a_warning() {
 #[cfg(feature = "client")]
 #[test]
 fn commands_connect_to_the_address_in_flags_or_the_file() {
-    let file = TomlFile::holding("target", "host = '::'\nport = 1\nadmin = 'unix:/admin'");
+    let file = TomlFile::with_text("target", "host = '::'\nport = 1\nadmin = 'unix:/admin'");
     for (arguments, expected) in [
         (&["tail"][..], "http://[::1]:1"),
         (&["tail", "--host=0.0.0.0", "--port=2"], "http://127.0.0.1:2"),
@@ -584,5 +603,5 @@ fn commands_connect_to_the_address_in_flags_or_the_file() {
         };
         assert_eq!(url.to_string(), expected, "{arguments:?}");
     }
-    assert!(refused(&["tail", "--port=1", "--listen=unix:/relay"], &[]).contains("both name"));
+    assert!(resolve_error_message(&["tail", "--port=1", "--listen=unix:/relay"], &[]).contains("both name"));
 }

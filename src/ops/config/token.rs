@@ -8,22 +8,22 @@ use super::command::scope::SettingScope;
 use super::setting::{ConfigError, Setting, Settings, Source};
 use crate::base::text;
 use crate::ops::auth::Token;
-use crate::ops::renewable::RenewableFile;
-use crate::ops::scoped::AuthSettings;
+use crate::ops::auth_settings::AuthSettings;
+use crate::ops::renewable_file::RenewableFile;
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Reads a bearer token as a [`secret`].
+/// Reads a bearer token as a [`read_secret`].
 pub(super) fn resolve(settings: &Settings<'_>, name: &str, flag: &str) -> Result<(Option<Token>, Source), ConfigError> {
     if matches!(settings.scope(), SettingScope::Client | SettingScope::DeadLetters) {
-        return secret(settings, name, flag, Token::ACCEPTED, Token::parse_outgoing);
+        return read_secret(settings, name, flag, Token::ACCEPTED, Token::parse_outgoing);
     }
-    secret(settings, name, flag, Token::ACCEPTED, |text| Token::parse(text.as_bytes()))
+    read_secret(settings, name, flag, Token::ACCEPTED, |text| Token::parse(text.as_bytes()))
 }
 
 /// Reads a secret from the variable `name`, or from the file that the setting `flag` names. A secret that consists of
 /// whitespace reaches `parse` as empty text; it never counts as unset.
-pub(super) fn secret<T>(
+pub(super) fn read_secret<T>(
     settings: &Settings<'_>,
     name: &str,
     flag: &str,
@@ -31,7 +31,7 @@ pub(super) fn secret<T>(
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<(Option<T>, Source), ConfigError> {
     let parse = |value: &str| parse(text::trim(value));
-    match (settings.variable(name), settings.given(flag)) {
+    match (settings.variable(name), settings.find(flag)) {
         (Some(_), Some(file)) if file.source == Source::Environment => {
             Err(ConfigError::new(format!("{} and {name} are both set; unset one of them", file.name)))
         }
@@ -39,26 +39,28 @@ pub(super) fn secret<T>(
             let accepted = format!("the path of a file that holds {accepted}");
             let content = settings.read_file(&file, FILE_BYTES_MAX, &accepted)?;
             let problem = if content.is_empty() { "the file is empty" } else { "the file's content is invalid" };
-            let secret = parse(&content).ok_or_else(|| ConfigError::unusable(&file, &problem, &accepted))?;
+            let secret = parse(&content).ok_or_else(|| ConfigError::unusable_file(&file, &problem, &accepted))?;
             Ok((Some(secret), file.source))
         }
         (Some(value), _) => {
-            let secret =
-                value.to_str().and_then(parse).ok_or_else(|| ConfigError::secret(name, "is invalid", accepted))?;
+            let secret = value
+                .to_str()
+                .and_then(parse)
+                .ok_or_else(|| ConfigError::invalid_secret(name, "is invalid", accepted))?;
             Ok((Some(secret), Source::Environment))
         }
         (None, None) => Ok((None, Source::Default)),
     }
 }
 
-/// Returns the file that [`secret`] reads for the same arguments, if it reads one.
+/// Returns the file that [`read_secret`] reads for the same arguments, if it reads one.
 pub(super) fn secret_file(
     settings: &Settings<'_>,
     name: &str,
     flag: &str,
 ) -> Result<Option<RenewableFile>, ConfigError> {
-    let file = settings.given(flag).filter(|file| file.source == Source::Flag || settings.variable(name).is_none());
-    file.map(|file| settings.path_of(&file).map(RenewableFile::new)).transpose()
+    let file = settings.find(flag).filter(|file| file.source == Source::Flag || settings.variable(name).is_none());
+    file.map(|file| settings.parse_path(&file).map(RenewableFile::new)).transpose()
 }
 
 /// Refuses a named token that equals an unrestricted one, because its grants would not limit it.

@@ -43,18 +43,18 @@ impl LogFormat {
 pub(super) static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
 /// Formats a message that does not come from `tracing`, with a final line feed.
-pub(super) fn line(level: Level, message: &str) -> String {
+pub(super) fn format_line(level: Level, message: &str) -> String {
     match FORMAT.get() {
         Some(LogFormat::Json) => {
-            let mut object = begin(level.as_str(), "aep_relay");
+            let mut object = begin_json_line(level.as_str(), "aep_relay");
             object.string("message", message);
-            end(object)
+            finish_json_line(object)
         }
         _ => format!("{message}\n"),
     }
 }
 
-fn begin(level: &str, target: &str) -> ObjectWriter {
+fn begin_json_line(level: &str, target: &str) -> ObjectWriter {
     let mut object = ObjectWriter::with_capacity(256);
     object.string("time", &humantime::format_rfc3339_micros(SystemTime::now()).to_string());
     object.string("level", level);
@@ -62,23 +62,23 @@ fn begin(level: &str, target: &str) -> ObjectWriter {
     object
 }
 
-fn end(object: ObjectWriter) -> String {
+fn finish_json_line(object: ObjectWriter) -> String {
     String::from_utf8_lossy(&object.finish()).into_owned() + "\n"
 }
 
 /// Writes events as JSON.
 #[derive(Debug)]
-pub(super) struct Json;
+pub(super) struct JsonFormatter;
 
-impl<S, N> FormatEvent<S, N> for Json
+impl<S, N> FormatEvent<S, N> for JsonFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let mut members = JsonFields(begin(event.metadata().level().as_str(), event.metadata().target()));
+        let mut members = JsonFields(begin_json_line(event.metadata().level().as_str(), event.metadata().target()));
         event.record(&mut members);
-        writer.write_str(&end(members.0))
+        writer.write_str(&finish_json_line(members.0))
     }
 }
 
@@ -115,9 +115,9 @@ mod tests {
     use crate::wire::json;
 
     #[derive(Clone, Default)]
-    struct Written(Arc<Mutex<Vec<u8>>>);
+    struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Written {
+    impl io::Write for CapturedOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -129,10 +129,11 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_one_object_whatever_its_fields_hold() {
-        let written = Written::default();
+    fn a_log_event_is_one_json_object_whatever_its_fields_contain() {
+        let written = CapturedOutput::default();
         let writer = written.clone();
-        let subscriber = tracing_subscriber::fmt().event_format(Json).with_writer(move || writer.clone()).finish();
+        let subscriber =
+            tracing_subscriber::fmt().event_format(JsonFormatter).with_writer(move || writer.clone()).finish();
         tracing::subscriber::with_default(subscriber, || {
             let (none, agent) = (None::<&str>, "a \"b\"\n\u{1b}[31m");
             tracing::info!(agent, none, bytes = 7usize, left = -1, full = true, peer = %"::1", "it is {}", "cut");

@@ -27,7 +27,7 @@ pub(super) struct LogRateLimiter {
 }
 
 /// Returns the limiter of the audit target, or else that of the level.
-pub(super) fn of(level: Level, is_audit: bool) -> &'static LogRateLimiter {
+pub(super) fn limiter_for(level: Level, is_audit: bool) -> &'static LogRateLimiter {
     let [error, warn, info, debug, trace, audit] = &*LIMITERS;
     match level {
         _ if is_audit => audit,
@@ -40,7 +40,7 @@ pub(super) fn of(level: Level, is_audit: bool) -> &'static LogRateLimiter {
 }
 
 /// Returns the lines dropped at all levels.
-pub(super) fn left_out() -> u64 {
+pub(super) fn dropped_lines() -> u64 {
     LIMITERS.iter().map(|limiter| limiter.left_out.load(Ordering::Relaxed)).sum()
 }
 

@@ -16,7 +16,7 @@ use super::process::process_metrics;
 use super::value::{BUCKETS, MetricKind};
 use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
 use crate::ops::log;
-use crate::ops::principals::{UsageMeasure, top};
+use crate::ops::principals::{UsageMeasure, top_reports};
 
 /// Each metric by principal has series for at most this many, those with the highest values. The help texts name it.
 const PRINCIPALS_MAX: usize = 10;
@@ -53,7 +53,7 @@ pub enum Format {
 
 impl Format {
     /// Chooses OpenMetrics if an `Accept` header names it, whatever its weight, and text otherwise.
-    pub fn accepted<'a>(accept: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    pub fn from_accept_headers<'a>(accept: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut types = accept.into_iter().flat_map(|value| value.split(|byte| *byte == b','));
         let is_asked = types.any(|media| {
             let name = media.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
@@ -83,11 +83,11 @@ pub(super) fn encode(metrics: &Metrics, format: Format) -> String {
         .and_then(|()| text::encode_registry(&mut exposition, &process))
         .and_then(|()| text::encode_eof(&mut exposition));
     debug_assert!(encoded.is_ok());
-    if format == Format::Text { to_text(&exposition) } else { exposition }
+    if format == Format::Text { to_prometheus_text(&exposition) } else { exposition }
 }
 
 /// Converts OpenMetrics to text format 0.0.4.
-fn to_text(exposition: &str) -> String {
+fn to_prometheus_text(exposition: &str) -> String {
     let mut text = String::with_capacity(exposition.len());
     let mut lines = exposition.lines();
     while let Some(line) = lines.next() {
@@ -116,7 +116,7 @@ impl Collector for RelayCollector {
         for row in ROWS {
             let (help, sets) = (row.help.trim_start(), &metrics.sets);
             let more = FEATURE_ROWS.iter().filter(|more| CONTINUED == (row.name, more.name));
-            let more: Vec<Sample> = more.flat_map(|more| sum(more, &metrics.feature_sets)).collect();
+            let more: Vec<Sample> = more.flat_map(|more| combine_samples(more, &metrics.feature_sets)).collect();
             match RENAMED.iter().find(|(before, _)| *before == row.name) {
                 None => encode_row(&mut encoder, row.name, help, row, sets, metrics.cores, &more)?,
                 Some((before, name)) => {
@@ -129,7 +129,7 @@ impl Collector for RelayCollector {
         for row in FEATURE_ROWS.iter().filter(|row| row.name != CONTINUED.1) {
             encode_row(&mut encoder, row.name, row.help.trim_start(), row, &metrics.feature_sets, metrics.cores, &[])?;
         }
-        encode_busy(&mut encoder, metrics)?;
+        encode_busy_seconds(&mut encoder, metrics)?;
         encode_limits(&mut encoder, metrics)?;
         encode_principals(&mut encoder, metrics)?;
         let labels = [("version", env!("CARGO_PKG_VERSION")), ("commit", COMMIT)];
@@ -150,7 +150,7 @@ impl Collector for RelayCollector {
                 None,
                 MetricType::Counter,
             )?
-            .encode_counter::<NoLabelSet, u64, u64>(&log::left_out(), None)
+            .encode_counter::<NoLabelSet, u64, u64>(&log::dropped_lines(), None)
     }
 }
 
@@ -176,7 +176,7 @@ impl Collector for ProcessCollector {
 }
 
 /// Encodes each core's sum of `turn_seconds`.
-fn encode_busy(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
+fn encode_busy_seconds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     let help = "Time each core spent working. Its rate is the core's utilization, from 0 to 1.";
     let mut metric = encoder.encode_descriptor("core_busy_seconds", help, None, MetricType::Counter)?;
     for (core, set) in metrics.cores().enumerate() {
@@ -188,16 +188,16 @@ fn encode_busy(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::R
 
 /// Encodes the usage of the heaviest principals.
 fn encode_principals(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
-    let mut reports = metrics.principals().reports();
+    let mut reports = metrics.principals().usage_reports();
     for (name, help, measure) in PRINCIPAL_GAUGES {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for report in top(&mut reports, measure, PRINCIPALS_MAX) {
+        for report in top_reports(&mut reports, measure, PRINCIPALS_MAX) {
             metric.encode_family(&[("principal", &*report.principal)])?.encode_gauge(&measure(report))?;
         }
     }
     let help = "Bytes published with scoped tokens, for the top 10 principals.";
     let mut metric = encoder.encode_descriptor("principal_published_bytes", help, None, MetricType::Counter)?;
-    for report in top(&mut reports, |report| report.bytes, PRINCIPALS_MAX) {
+    for report in top_reports(&mut reports, |report| report.bytes, PRINCIPALS_MAX) {
         metric
             .encode_family(&[("principal", &*report.principal)])?
             .encode_counter::<NoLabelSet, u64, u64>(&report.bytes, None)?;
@@ -206,7 +206,7 @@ fn encode_principals(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> 
 }
 
 fn encode_limits(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
-    let levels: Vec<_> = metrics.levels().collect();
+    let levels: Vec<_> = metrics.limit_usage().collect();
     let used = "Current usage of each limit, in the same unit as aep_relay_limit.";
     let mut metric = encoder.encode_descriptor("limit_used", used, None, MetricType::Gauge)?;
     for level in &levels {
@@ -240,7 +240,7 @@ fn encode_row<S>(
     };
     let mut metric = encoder.encode_descriptor(name, help, None, metric_type)?;
     if kind == MetricKind::Histogram {
-        let mut values: Vec<u64> = sum(row, sets).iter().map(|sample| sample.value).collect();
+        let mut values: Vec<u64> = combine_samples(row, sets).iter().map(|sample| sample.value).collect();
         let seconds = values.pop().unwrap_or(0) as f64 / 1e6;
         let ends = BUCKETS.into_iter().chain([f64::INFINITY]);
         let buckets: Vec<(f64, u64)> = ends.zip(values.iter().copied()).collect();
@@ -257,21 +257,21 @@ fn encode_row<S>(
     if row.name == BY_CORE {
         for (core, set) in sets.iter().take(cores).enumerate() {
             for sample in (row.value)(set).samples() {
-                let mut labels = owned(&sample);
+                let mut labels = owned_labels(&sample);
                 labels.push(("core", core.to_string()));
                 line(&labels, sample.value)?;
             }
         }
         return Ok(());
     }
-    for sample in sum(row, sets).iter().chain(more) {
-        line(&owned(sample), sample.value)?;
+    for sample in combine_samples(row, sets).iter().chain(more) {
+        line(&owned_labels(sample), sample.value)?;
     }
     Ok(())
 }
 
 /// Combines each of the row's samples over all sets.
-fn sum<S>(row: &MetricRow<S>, sets: &[Arc<S>]) -> Vec<Sample> {
+fn combine_samples<S>(row: &MetricRow<S>, sets: &[Arc<S>]) -> Vec<Sample> {
     let mut values = sets.iter().map(|set| (row.value)(set));
     let mut total = values.next().map(|value| value.samples()).unwrap_or_default();
     for value in values {
@@ -282,7 +282,7 @@ fn sum<S>(row: &MetricRow<S>, sets: &[Arc<S>]) -> Vec<Sample> {
     total
 }
 
-fn owned(sample: &Sample) -> Vec<(&'static str, String)> {
+fn owned_labels(sample: &Sample) -> Vec<(&'static str, String)> {
     sample.labels.iter().map(|(name, member)| (*name, (*member).to_owned())).collect()
 }
 
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn openmetrics_is_chosen_only_if_accept_names_it() {
-        let accepted = |values: &[&str]| Format::accepted(values.iter().map(|value| value.as_bytes()));
+        let accepted = |values: &[&str]| Format::from_accept_headers(values.iter().map(|value| value.as_bytes()));
         let prometheus = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.1";
         assert_eq!(accepted(&[prometheus]), Format::OpenMetrics);
         assert_eq!(accepted(&["text/plain", " Application/OpenMetrics-Text "]), Format::OpenMetrics);
@@ -302,11 +302,11 @@ mod tests {
     }
 
     #[test]
-    fn the_text_format_names_counters_as_their_samples_and_has_no_end_mark() {
+    fn text_format_uses_sample_names_for_counters_and_omits_the_eof_marker() {
         let openmetrics =
             "# HELP a_b Of b.\n# TYPE a_b counter\na_b_total 1\n# HELP c C is.\n# TYPE c gauge\nc 2\n# EOF\n";
         let text =
             "# HELP a_b_total Of b.\n# TYPE a_b_total counter\na_b_total 1\n# HELP c C is.\n# TYPE c gauge\nc 2\n";
-        assert_eq!(to_text(openmetrics), text);
+        assert_eq!(to_prometheus_text(openmetrics), text);
     }
 }

@@ -138,7 +138,7 @@ labels! {
 impl StatusClass {
     /// Returns the class of `status`.
     #[must_use]
-    pub fn of(status: u16) -> Self {
+    pub fn from_status(status: u16) -> Self {
         match status {
             0..200 => Self::Switched,
             200..400 => Self::Success,
@@ -338,7 +338,7 @@ mod tests {
     use super::*;
     use std::collections::HashSet;
 
-    fn check<L: Label>() {
+    fn assert_members_distinct_and_ordered<L: Label>() {
         let mut seen = HashSet::new();
         for (index, member) in L::members().enumerate() {
             assert_eq!(member.index(), index);
@@ -348,24 +348,24 @@ mod tests {
 
     #[test]
     fn the_members_of_a_label_are_distinct_and_in_the_order_of_their_index() {
-        check::<ConnectionKind>();
-        check::<Ending>();
-        check::<Endpoint>();
-        check::<StatusClass>();
-        check::<RequestLabels>();
-        check::<RejectionCode>();
-        check::<EvictionCause>();
-        check::<CommandOutcome>();
-        check::<PushOutcome>();
-        check::<AdminLabels>();
-        check::<LaggingOver>();
-        check::<ReloadOutcome>();
+        assert_members_distinct_and_ordered::<ConnectionKind>();
+        assert_members_distinct_and_ordered::<Ending>();
+        assert_members_distinct_and_ordered::<Endpoint>();
+        assert_members_distinct_and_ordered::<StatusClass>();
+        assert_members_distinct_and_ordered::<RequestLabels>();
+        assert_members_distinct_and_ordered::<RejectionCode>();
+        assert_members_distinct_and_ordered::<EvictionCause>();
+        assert_members_distinct_and_ordered::<CommandOutcome>();
+        assert_members_distinct_and_ordered::<PushOutcome>();
+        assert_members_distinct_and_ordered::<AdminLabels>();
+        assert_members_distinct_and_ordered::<LaggingOver>();
+        assert_members_distinct_and_ordered::<ReloadOutcome>();
     }
 
     #[test]
     fn every_status_has_a_class() {
         for (status, class) in [(101, "1xx"), (202, "2xx"), (204, "2xx"), (400, "4xx"), (431, "4xx"), (503, "5xx")] {
-            assert_eq!(StatusClass::of(status).word(), class);
+            assert_eq!(StatusClass::from_status(status).word(), class);
         }
     }
 }

@@ -33,10 +33,10 @@ struct MetricFamily<'a> {
 
 #[test]
 fn the_metrics_reference_page_is_current() {
-    check_page("docs/reference/metrics.md", "src/ops/metrics.rs", &page());
+    check_page("docs/reference/metrics.md", "src/ops/metrics.rs", &render_page());
 }
 
-fn page() -> String {
+fn render_page() -> String {
     let exposition = exposition_with_all_limits();
     let mut families: Vec<MetricFamily<'_>> = exposition.split("# HELP ").skip(1).map(parse_family).collect();
     families.sort_by_key(|family| family.name);
@@ -52,7 +52,7 @@ fn page() -> String {
 fn exposition_with_all_limits() -> String {
     let mut limits = Limits { sessions: true, ..Limits::default() };
     limits.devices.on = true;
-    Metrics::new(1).within(&limits).exposition(Format::Text)
+    Metrics::new(1).with_limits(&limits).exposition(Format::Text)
 }
 
 /// Parses the text between one `# HELP ` and the next.

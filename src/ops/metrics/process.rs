@@ -35,7 +35,12 @@ pub(super) fn process_metrics(connections: u64) -> Vec<ProcessMetric> {
         row("open_fds", "Open file descriptors.", false, open_descriptors(connections).map(|count| count as f64)),
         row("max_fds", "Maximum number of open file descriptors.", false, descriptors_max()),
         row("threads", "Threads.", false, status_field(&status, "Threads:")),
-        row("start_time_seconds", "Process start time, in seconds since the Unix epoch.", false, started(&stat)),
+        row(
+            "start_time_seconds",
+            "Process start time, in seconds since the Unix epoch.",
+            false,
+            start_time_seconds(&stat),
+        ),
     ];
     rows.into_iter().flatten().collect()
 }
@@ -86,7 +91,7 @@ fn open_descriptors(connections: u64) -> Option<u64> {
 }
 
 /// Returns the start time in Unix seconds. It is cached, so that setting the clock does not move it.
-fn started(stat: &str) -> Option<f64> {
+fn start_time_seconds(stat: &str) -> Option<f64> {
     static STARTED: OnceLock<Option<f64>> = OnceLock::new();
     *STARTED.get_or_init(|| {
         let uptime: f64 = read_proc("uptime")?.split(' ').next()?.parse().ok()?;
@@ -101,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_with_any_name_is_read() {
+    fn proc_stat_is_parsed_whatever_the_process_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194560 100 0 0 0 150 50 0 0 20 0 3 0 4242 1000 10 18446744073709551615";
         assert_eq!(cpu_seconds(stat), Some(2.0));
         assert_eq!(stat_field(stat, 22), Some(4242.0));

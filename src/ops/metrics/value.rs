@@ -71,13 +71,13 @@ impl<L: Label> Counters<L> {
 
     /// Adds `n` to the member's count.
     pub fn add(&self, member: L, n: u64) {
-        self.0.of(member, |counter| counter.add(n));
+        self.0.with_value(member, |counter| counter.add(n));
     }
 
     /// Returns the member's count.
     #[must_use]
     pub fn value(&self, member: L) -> u64 {
-        self.0.of(member, Counter::value)
+        self.0.with_value(member, Counter::value)
     }
 }
 
@@ -87,23 +87,23 @@ pub struct Gauges<L>(PerMember<Gauge, L>);
 impl<L: Label> Gauges<L> {
     /// Raises the member's level by 1.
     pub fn raise(&self, member: L) {
-        self.0.of(member, |gauge| gauge.raise(1));
+        self.0.with_value(member, |gauge| gauge.raise(1));
     }
 
     /// Lowers the member's level by 1.
     pub fn lower(&self, member: L) {
-        self.0.of(member, |gauge| gauge.lower(1));
+        self.0.with_value(member, |gauge| gauge.lower(1));
     }
 
     /// Sets the member's level.
     pub fn set(&self, member: L, level: u64) {
-        self.0.of(member, |gauge| gauge.set(level));
+        self.0.with_value(member, |gauge| gauge.set(level));
     }
 
     /// Returns the member's level.
     #[must_use]
     pub fn value(&self, member: L) -> u64 {
-        self.0.of(member, Gauge::value)
+        self.0.with_value(member, Gauge::value)
     }
 }
 
@@ -173,7 +173,7 @@ impl<V: Default, L: Label> PerMember<V, L> {
 
 impl<V, L: Label> PerMember<V, L> {
     /// Applies `act` to the member's value, which always exists.
-    fn of<T: Default>(&self, member: L, act: impl FnOnce(&V) -> T) -> T {
+    fn with_value<T: Default>(&self, member: L, act: impl FnOnce(&V) -> T) -> T {
         let value = self.values.get(member.index());
         debug_assert!(value.is_some(), "the label's index is out of range");
         value.map(act).unwrap_or_default()
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_falls_into_the_first_bucket_that_takes_it() {
+    fn a_duration_is_counted_in_the_first_bucket_that_fits() {
         for (seconds, us) in BUCKETS.into_iter().zip(BUCKETS_US) {
             assert_eq!(Duration::from_secs_f64(seconds), Duration::from_micros(us));
         }
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn each_member_has_its_own_value() {
+    fn each_label_member_has_its_own_value() {
         let counters = Counters::<ConnectionKind>::default();
         for (times, member) in ConnectionKind::members().enumerate() {
             counters.add(member, times as u64 + 1);

@@ -5,8 +5,8 @@
 //!
 //! The table keeps a principal only while a token, a session, stored events or an unpaid rate refers to it.
 
+mod eviction_order;
 mod rate;
-mod stages;
 mod usage;
 
 use std::collections::{BTreeMap, HashMap};
@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex};
 use crate::base::log_throttle::LogThrottle;
 use crate::base::mutex::lock;
 use crate::base::time::Now;
-use crate::ops::scoped::PrincipalLimits;
-pub(crate) use stages::{OldestSessions, SessionStage};
+use crate::ops::auth_settings::PrincipalLimits;
+pub(crate) use eviction_order::{OldestSessions, SessionStage};
 use usage::MAIN_NAME;
 pub(crate) use usage::{PrincipalPermit, PrincipalUsage, UsageReport};
 
@@ -65,7 +65,7 @@ struct PrincipalRegistry {
 }
 
 impl PrincipalRegistry {
-    fn limits_of(&self, name: &str) -> PrincipalLimits {
+    fn limits_for_principal(&self, name: &str) -> PrincipalLimits {
         let (own, default) = (self.limits.get(name).copied().unwrap_or_default(), self.default_limits);
         PrincipalLimits {
             events: own.events.or(default.events),
@@ -103,12 +103,12 @@ impl PrincipalTable {
         &self.main
     }
 
-    pub(crate) fn note_time(&self, now: Now) {
+    pub(crate) fn set_current_time(&self, now: Now) {
         self.now.store(now.0, Ordering::Relaxed);
     }
 
     /// Returns a principal's usage. It outlives the principal's tokens, so a new token does not reset its rates.
-    pub(crate) fn usage_of(&self, name: &str) -> Arc<PrincipalUsage> {
+    pub(crate) fn usage_for_principal(&self, name: &str) -> Arc<PrincipalUsage> {
         let registry = &mut *lock(&self.registry);
         if let Some(usage) = registry.by_name.get(name).or((name == MAIN_NAME).then_some(&self.main)) {
             return Arc::clone(usage);
@@ -117,13 +117,13 @@ impl PrincipalTable {
             let (now, stored) = (Now(self.now.load(Ordering::Relaxed)), &registry.history_bytes);
             // Unlike `strong_count`, `get_mut` makes the last holder's charges visible.
             registry.by_name.retain(|_, usage| {
-                Arc::get_mut(usage).is_none_or(|usage| !usage.is_rested(now) || stored.contains_key(&usage.key()))
+                Arc::get_mut(usage).is_none_or(|usage| !usage.has_full_burst(now) || stored.contains_key(&usage.key()))
             });
             registry.sweep_at = 2 * registry.by_name.len();
         }
         let name = Arc::<str>::from(name);
         let usage = Arc::new(PrincipalUsage::new(Arc::clone(&name), Arc::clone(&self.rate_warnings)));
-        usage.set_limits(registry.limits_of(&name));
+        usage.set_limits(registry.limits_for_principal(&name));
         registry.by_name.insert(name, Arc::clone(&usage));
         usage
     }
@@ -132,11 +132,11 @@ impl PrincipalTable {
     pub(crate) fn set_limits(&self, default_limits: PrincipalLimits, limits: BTreeMap<String, PrincipalLimits>) {
         let mut registry = lock(&self.registry);
         (registry.default_limits, registry.limits) = (default_limits, limits);
-        registry.by_name.values().for_each(|usage| usage.set_limits(registry.limits_of(usage.name())));
+        registry.by_name.values().for_each(|usage| usage.set_limits(registry.limits_for_principal(usage.name())));
     }
 
     /// Changes the sessions and the bytes that a principal holds in the replay buffers.
-    pub(crate) fn add_held(&self, usage: &Arc<PrincipalUsage>, sessions: i64, bytes: i64) {
+    pub(crate) fn adjust_buffer_usage(&self, usage: &Arc<PrincipalUsage>, sessions: i64, bytes: i64) {
         let mut rankings = lock(&self.rankings);
         for ((ranking, held), change) in rankings.iter_mut().zip(&usage.held).zip([sessions, bytes]) {
             if change != 0 {
@@ -151,7 +151,7 @@ impl PrincipalTable {
 
     /// Returns the principal that must give way at a limit of `capacity`, or `None` if the oldest session must,
     /// whoever holds it. `writer` is the principal that needs room, with the amount that it needs.
-    pub(crate) fn heaviest(
+    pub(crate) fn principal_to_evict_from(
         &self,
         limit: BufferLimit,
         capacity: usize,
@@ -173,21 +173,22 @@ impl PrincipalTable {
         (is_shared && amount > (capacity as u64 / HEAVY_SHARE).max(1)).then(|| Arc::clone(heaviest))
     }
 
-    pub(crate) fn oldest_in(&self, stage: SessionStage) -> &OldestSessions {
+    pub(crate) fn oldest_sessions_in_stage(&self, stage: SessionStage) -> &OldestSessions {
         &self.oldest[stage as usize]
     }
 
     /// Returns the core and tick of a session that must be evicted before the oldest one of `heaviest`.
-    pub(crate) fn substitute(
+    pub(crate) fn session_to_evict_instead(
         &self,
         heaviest: &PrincipalUsage,
         limit: BufferLimit,
         capacity: usize,
     ) -> Option<(usize, u64)> {
-        let (_, own_tick, own_stage) = heaviest.oldest.overall()?;
+        let (_, own_tick, own_stage) = heaviest.oldest.across_cores()?;
         let held = heaviest.held[limit as usize].load(Ordering::Relaxed);
-        let stages = SessionStage::ALL.into_iter().filter(|stage| stage.yields_to(own_stage, held, capacity as u64));
-        let mut oldest = stages.filter_map(|stage| self.oldest_in(stage).overall());
+        let stages =
+            SessionStage::ALL.into_iter().filter(|stage| stage.is_evicted_before(own_stage, held, capacity as u64));
+        let mut oldest = stages.filter_map(|stage| self.oldest_sessions_in_stage(stage).across_cores());
         oldest.find(|(_, tick, _)| *tick < own_tick).map(|(core, tick, _)| (core, tick))
     }
 
@@ -202,10 +203,10 @@ impl PrincipalTable {
     }
 
     /// Returns the counters of all principals, in no order.
-    pub(crate) fn reports(&self) -> Vec<UsageReport> {
+    pub(crate) fn usage_reports(&self) -> Vec<UsageReport> {
         let registry = lock(&self.registry);
         let all = registry.by_name.values().chain(self.is_enabled().then_some(&self.main));
-        all.map(|usage| usage.report(registry.history_bytes.get(&usage.key()).copied().unwrap_or(0))).collect()
+        all.map(|usage| usage.to_report(registry.history_bytes.get(&usage.key()).copied().unwrap_or(0))).collect()
     }
 }
 
@@ -213,7 +214,7 @@ impl PrincipalTable {
 pub(crate) type UsageMeasure = fn(&UsageReport) -> u64;
 
 /// Returns the `count` reports with the highest `measure`, highest first.
-pub(crate) fn top(reports: &mut [UsageReport], measure: UsageMeasure, count: usize) -> &[UsageReport] {
+pub(crate) fn top_reports(reports: &mut [UsageReport], measure: UsageMeasure, count: usize) -> &[UsageReport] {
     let order = |one: &UsageReport, other: &UsageReport| {
         measure(other).cmp(&measure(one)).then_with(|| one.principal.cmp(&other.principal))
     };
@@ -230,11 +231,11 @@ mod tests {
     fn many_subjects_do_not_grow_the_table_or_displace_those_in_use() {
         let table = PrincipalTable::default();
         table.set_limits(PrincipalLimits { events: Some(1), ..PrincipalLimits::default() }, BTreeMap::new());
-        table.add_held(&table.usage_of("holds"), 1, 1);
-        table.set_history_bytes([(table.usage_of("stored").key(), 1)].into());
-        assert_eq!(table.usage_of("owes").try_charge(9, 0, Now(0)), Ok(()));
-        (0..20 * SWEEP_MIN).for_each(|subject| drop(table.usage_of(&format!("jwt:{subject}"))));
-        let reports = table.reports();
+        table.adjust_buffer_usage(&table.usage_for_principal("holds"), 1, 1);
+        table.set_history_bytes([(table.usage_for_principal("stored").key(), 1)].into());
+        assert_eq!(table.usage_for_principal("owes").try_charge(9, 0, Now(0)), Ok(()));
+        (0..20 * SWEEP_MIN).for_each(|subject| drop(table.usage_for_principal(&format!("jwt:{subject}"))));
+        let reports = table.usage_reports();
         assert!(reports.len() <= SWEEP_MIN, "{}", reports.len());
         assert_eq!(reports.iter().filter(|report| !report.principal.starts_with("jwt:")).count(), 3);
     }

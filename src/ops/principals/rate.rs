@@ -33,37 +33,39 @@ impl RateLimiter {
     }
 
     /// Returns when to try again, unless at least one unit is allowed now.
-    pub(super) fn closed_until(&self, now: Now) -> Option<Deadline> {
-        Some(opens_at(self.limit()?, self.paid_at.load(Ordering::Relaxed))).filter(|at| !at.is_due(now))
+    pub(super) fn blocked_until(&self, now: Now) -> Option<Deadline> {
+        Some(next_allowed_time(self.limit()?, self.paid_at.load(Ordering::Relaxed))).filter(|at| !at.is_due(now))
     }
 
     /// Charges all `units` if at least one is allowed. Otherwise returns when to try again.
     pub(super) fn try_charge(&self, units: usize, now: Now) -> Result<(), Deadline> {
         let Some(limit) = self.limit() else { return Ok(()) };
-        let charge = |paid_at| opens_at(limit, paid_at).is_due(now).then(|| after(limit, paid_at, units, now));
+        let charge = |paid_at| {
+            next_allowed_time(limit, paid_at).is_due(now).then(|| paid_until_after_charge(limit, paid_at, units, now))
+        };
         let charged = self.paid_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge);
-        charged.map(drop).map_err(|paid_at| opens_at(limit, paid_at))
+        charged.map(drop).map_err(|paid_at| next_allowed_time(limit, paid_at))
     }
 
     /// Charges `units` unconditionally. Returns the time until which they must wait, or `None` if they may proceed.
     pub(super) fn charge(&self, units: usize, now: Now) -> Option<Deadline> {
         let limit = self.limit()?;
-        let charge = |paid_at| Some(after(limit, paid_at, units, now));
+        let charge = |paid_at| Some(paid_until_after_charge(limit, paid_at, units, now));
         let (Ok(before) | Err(before)) = self.paid_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge);
-        Some(opens_at(limit, before)).filter(|at| !at.is_due(now))
+        Some(next_allowed_time(limit, before)).filter(|at| !at.is_due(now))
     }
 
     /// Returns whether the whole burst is available again, as in a new limiter.
-    pub(super) fn is_rested(&self, now: Now) -> bool {
+    pub(super) fn has_full_burst(&self, now: Now) -> bool {
         self.paid_at.load(Ordering::Relaxed) <= now.0 * NANOS_PER_MS
     }
 }
 
-fn after(limit: u64, paid_at: u64, units: usize, now: Now) -> u64 {
+fn paid_until_after_charge(limit: u64, paid_at: u64, units: usize, now: Now) -> u64 {
     paid_at.max(now.0 * NANOS_PER_MS).saturating_add(NANOS_PER_SECOND.saturating_mul(units as u64) / limit)
 }
 
-fn opens_at(limit: u64, paid_at: u64) -> Deadline {
+fn next_allowed_time(limit: u64, paid_at: u64) -> Deadline {
     Deadline(paid_at.saturating_sub(NANOS_PER_SECOND - NANOS_PER_SECOND / limit).div_ceil(NANOS_PER_MS))
 }
 
@@ -93,7 +95,7 @@ mod tests {
         assert_eq!(rate.try_charge(50, Now(1000)), Ok(()));
         assert_eq!(rate.try_charge(1, Now(1000)), Err(Deadline(5100)));
         assert_eq!([rate.charge(1, Now(5100)), rate.charge(1, Now(5100))], [None, Some(Deadline(5200))]);
-        assert!(!rate.is_rested(Now(6199)) && rate.is_rested(Now(6200)));
+        assert!(!rate.has_full_burst(Now(6199)) && rate.has_full_burst(Now(6200)));
     }
 
     #[test]
@@ -101,8 +103,8 @@ mod tests {
         let rate = limiter(10);
         rate.charge(50, Now(0));
         rate.set_limit(Some(10));
-        assert_eq!(rate.closed_until(Now(0)), Some(Deadline(4100)));
+        assert_eq!(rate.blocked_until(Now(0)), Some(Deadline(4100)));
         rate.set_limit(Some(20));
-        assert_eq!(rate.closed_until(Now(0)), None);
+        assert_eq!(rate.blocked_until(Now(0)), None);
     }
 }

@@ -8,11 +8,11 @@ use serde::Serialize;
 use siphasher::sip::SipHasher13;
 use tracing::warn;
 
+use super::eviction_order::OldestSessions;
 use super::rate::RateLimiter;
-use super::stages::OldestSessions;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
-use crate::ops::scoped::PrincipalLimits;
+use crate::ops::auth_settings::PrincipalLimits;
 
 /// The name under which everything without a scoped token is counted. No scoped principal can have it.
 pub(super) const MAIN_NAME: &str = "AEP_TOKEN";
@@ -96,7 +96,7 @@ impl PrincipalUsage {
         self.connections_max.store(limits.connections.unwrap_or(0) as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn reserve_connections(&self) -> u64 {
+    pub(crate) fn connections_in_reserve(&self) -> u64 {
         self.reserve_connections.load(Ordering::Relaxed)
     }
 
@@ -105,7 +105,7 @@ impl PrincipalUsage {
     }
 
     /// Counts a stream or WebSocket, unless the principal is at its limit.
-    pub(crate) fn connect(self: &Arc<Self>, uses_reserve: bool) -> Option<PrincipalPermit> {
+    pub(crate) fn try_acquire_permit(self: &Arc<Self>, uses_reserve: bool) -> Option<PrincipalPermit> {
         let max = self.connections_max().unwrap_or(u64::MAX);
         let add_one = |count| (count < max).then_some(count + 1);
         self.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).ok()?;
@@ -115,11 +115,11 @@ impl PrincipalUsage {
 
     /// Charges a whole request if both rates allow anything now. Otherwise returns when to try again.
     pub(crate) fn try_charge(&self, events: usize, bytes: usize, now: Now) -> Result<(), Deadline> {
-        let charged = match self.byte_rate.closed_until(now) {
-            Some(at) => Err(at.max(self.event_rate.closed_until(now).unwrap_or(at))),
+        let charged = match self.byte_rate.blocked_until(now) {
+            Some(at) => Err(at.max(self.event_rate.blocked_until(now).unwrap_or(at))),
             None => self.event_rate.try_charge(events, now),
         };
-        charged.inspect_err(|_| self.report_limited(now))?;
+        charged.inspect_err(|_| self.report_rate_limited(now))?;
         self.byte_rate.charge(bytes, now);
         self.count_published(events, bytes);
         Ok(())
@@ -127,13 +127,13 @@ impl PrincipalUsage {
 
     /// Returns whether the byte rate allows nothing now.
     pub(crate) fn is_over_byte_rate(&self, now: Now) -> bool {
-        self.byte_rate.closed_until(now).is_some()
+        self.byte_rate.blocked_until(now).is_some()
     }
 
     /// Charges one event unconditionally. Returns the time until which it must wait, or `None` if it may proceed.
     pub(crate) fn charge(&self, bytes: usize, now: Now) -> Option<Deadline> {
         self.count_published(1, bytes);
-        self.event_rate.charge(1, now).max(self.byte_rate.charge(bytes, now)).inspect(|_| self.report_limited(now))
+        self.event_rate.charge(1, now).max(self.byte_rate.charge(bytes, now)).inspect(|_| self.report_rate_limited(now))
     }
 
     fn count_published(&self, events: usize, bytes: usize) {
@@ -142,7 +142,7 @@ impl PrincipalUsage {
     }
 
     #[cold]
-    fn report_limited(&self, now: Now) {
+    fn report_rate_limited(&self, now: Now) {
         self.rate_limited.fetch_add(1, Ordering::Relaxed);
         if self.rate_warnings.record(now).is_some() {
             warn!(
@@ -152,15 +152,15 @@ impl PrincipalUsage {
         }
     }
 
-    pub(super) fn is_rested(&self, now: Now) -> bool {
-        self.event_rate.is_rested(now) && self.byte_rate.is_rested(now)
+    pub(super) fn has_full_burst(&self, now: Now) -> bool {
+        self.event_rate.has_full_burst(now) && self.byte_rate.has_full_burst(now)
     }
 
     pub(crate) fn count_eviction(&self) {
         self.evictions.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn report(&self, history_bytes: u64) -> UsageReport {
+    pub(super) fn to_report(&self, history_bytes: u64) -> UsageReport {
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let [sessions, buffer_bytes] = self.held.each_ref().map(value);
         UsageReport {

@@ -36,7 +36,9 @@ pub(crate) fn parse_certificates(file: impl AsRef<[u8]>) -> Result<Vec<Certifica
     let Some(text) = pem_text(file)? else {
         return match Certificate::from_der(file) {
             Ok(_) => Ok(vec![file.to_vec().into()]),
-            Err(_) => Err(other_format(file).unwrap_or("the file contains no certificate in PEM or DER form")),
+            Err(_) => {
+                Err(detect_unsupported_format(file).unwrap_or("the file contains no certificate in PEM or DER form"))
+            }
         };
     };
     // The PEM parser would skip these sections, and part of the chain with them.
@@ -71,7 +73,7 @@ pub(crate) fn parse_key(file: &[u8]) -> Result<Arc<dyn SigningKey>, &'static str
             pem::Error::NoItemsFound => "the file contains no private key",
             _ => DAMAGED,
         })?,
-        None => match other_format(file) {
+        None => match detect_unsupported_format(file) {
             Some(problem) => return Err(problem),
             None => PrivateKeyDer::try_from(file.to_vec())
                 .map_err(|_| "the file contains no private key in PEM or DER form")?,
@@ -120,7 +122,7 @@ fn pem_text(file: &[u8]) -> Result<Option<String>, &'static str> {
 }
 
 /// Recognizes the formats that must be converted.
-fn other_format(file: &[u8]) -> Option<&'static str> {
+fn detect_unsupported_format(file: &[u8]) -> Option<&'static str> {
     let start = file.get(..32).unwrap_or(file);
     Some(match file {
         [0xFE, 0xED, 0xFE, 0xED, ..] | [0xCE, 0xCE, 0xCE, 0xCE, ..] => KEYSTORE,

@@ -12,13 +12,13 @@ pub(crate) mod machine;
 mod notes;
 pub(crate) mod outbox;
 pub(crate) mod random;
-mod rules;
+mod rule_checks;
 mod seeds;
 pub(crate) mod socket;
 
-pub(crate) use seeds::{each_seed, runs_every_seed};
+pub(crate) use seeds::{for_each_seed, runs_every_seed};
 
 /// Runs each seed twice, and checks that both runs return the same trace hash.
 fn run_seeds(seeds: u64, run: fn(u64) -> u64) {
-    each_seed(seeds, |seed| assert_eq!(run(seed), run(seed), "the same seed should give the same run"));
+    for_each_seed(seeds, |seed| assert_eq!(run(seed), run(seed), "the same seed should give the same run"));
 }

@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
-use super::socket::{Exchange, Kind, Socket};
+use super::socket::{RequestState, Socket, SocketKind};
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, LANES, Lane, Mail, Outbox, Post, Pushed, Response, Run,
-    SendLane, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
+    SendLane, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
-use crate::limits::{Limits, Room};
+use crate::limits::{Limits, QueueShare};
 use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::websocket::frame::encode_text;
@@ -37,12 +37,12 @@ struct Block {
 
 /// A message, with the size that it reported when it was sent.
 #[derive(Debug)]
-pub(crate) struct Weighed<M> {
+pub(crate) struct SizedMail<M> {
     pub(crate) mail: M,
     pub(crate) weight: usize,
 }
 
-impl<M: Mail> Weighed<M> {
+impl<M: Mail> SizedMail<M> {
     pub(crate) fn new(mail: M) -> Self {
         Self { weight: mail.weight(), mail }
     }
@@ -65,10 +65,10 @@ pub(crate) struct SimOutbox<M> {
     pub(crate) core_settings: CoreSettings,
     pub(crate) feature_metrics: FeatureMetrics,
     /// Outgoing messages in order: whether each uses the ingest lane, its destination, and the message.
-    pub(crate) mail: VecDeque<(bool, CoreId, Weighed<M>)>,
+    pub(crate) mail: VecDeque<(bool, CoreId, SizedMail<M>)>,
     ingest_bytes: IngestBytes,
     /// The unprocessed bytes that the protocol last reported.
-    undone: Undone,
+    undone: UnprocessedBytes,
     /// A hash of all client input and output, and of the order of inter-core messages.
     pub(crate) trace: DefaultHasher,
     /// The backpressure that [`Outbox::admits`] reports.
@@ -100,7 +100,7 @@ impl<M> SimOutbox<M> {
             feature_metrics: FeatureMetrics::default(),
             mail: VecDeque::new(),
             ingest_bytes,
-            undone: Undone::default(),
+            undone: UnprocessedBytes::default(),
             trace: DefaultHasher::new(),
             admits: Admits::Everything,
             ingest_room: Admits::Everything,
@@ -112,23 +112,23 @@ impl<M> SimOutbox<M> {
     }
 
     /// Advances both clocks.
-    pub(crate) fn pass(&mut self, milliseconds: u64) {
+    pub(crate) fn advance_time(&mut self, milliseconds: u64) {
         self.now = Now(self.now.0 + milliseconds);
         self.time_of_day += Duration::from_millis(milliseconds);
     }
 
     /// Returns the backpressure caused by this core's undelivered events.
-    pub(crate) fn own_admits(&self) -> Admits {
-        Admits::of(self.undone.fanout, self.limits.fanout_bytes_max())
+    pub(crate) fn local_backpressure(&self) -> Admits {
+        Admits::for_queue_size(self.undone.fanout, self.limits.fanout_bytes_max())
     }
 
-    fn note_backpressure(&self, admits: Admits) -> Admits {
+    fn record_backpressure(&self, admits: Admits) -> Admits {
         self.saw_backpressure.set(self.saw_backpressure.get() || admits != Admits::Everything);
         admits
     }
 
     /// Ends an iteration, which invalidates its runs. With `seal`, the next iteration starts new blocks.
-    pub(crate) fn end_turn(&mut self, seal: bool) {
+    pub(crate) fn end_iteration(&mut self, seal: bool) {
         self.checked_cores.get_mut().clear();
         for block in &mut self.blocks {
             if seal || block.bytes.is_empty() {
@@ -139,35 +139,40 @@ impl<M> SimOutbox<M> {
         }
     }
 
-    fn open(&mut self, conn: ConnId) -> Option<&mut Socket> {
-        self.sockets.get_mut(&conn).filter(|socket| !socket.is_closing() && socket.kind != Kind::Http)
+    fn streaming_socket(&mut self, conn: ConnId) -> Option<&mut Socket> {
+        self.sockets.get_mut(&conn).filter(|socket| !socket.is_closing() && socket.kind != SocketKind::Http)
     }
 
     /// Marks a connection's request as answered. Returns `None` if the connection is closing or closed.
-    fn answered(&mut self, conn: ConnId) -> Option<&mut Socket> {
+    fn mark_answered(&mut self, conn: ConnId) -> Option<&mut Socket> {
         let socket = self.sockets.get_mut(&conn).filter(|socket| !socket.is_closing())?;
-        let owed = socket.kind == Kind::Http && matches!(socket.exchange, Exchange::Answer);
+        let owed = socket.kind == SocketKind::Http && matches!(socket.exchange, RequestState::Answer);
         assert!(owed, "a request must be answered exactly once");
-        socket.exchange = Exchange::Idle;
+        socket.exchange = RequestState::Idle;
         Some(socket)
     }
 
-    fn admit(&mut self, conn: ConnId, bytes: usize, room: Option<Room>) -> Result<&mut Socket, Pushed> {
+    fn socket_with_capacity(
+        &mut self,
+        conn: ConnId,
+        bytes: usize,
+        room: Option<QueueShare>,
+    ) -> Result<&mut Socket, Pushed> {
         let queue_bytes_max = self.limits.write_queue_bytes_max;
-        let is_request = self.sockets.get(&conn).is_some_and(|socket| socket.kind == Kind::Http);
+        let is_request = self.sockets.get(&conn).is_some_and(|socket| socket.kind == SocketKind::Http);
         assert!(!is_request, "output was pushed before the stream or WebSocket was open");
-        let Some(socket) = self.open(conn) else { return Err(Pushed::Gone) };
-        let max = room.map_or(usize::MAX, |room| room.of(socket.queue_bytes_max.unwrap_or(queue_bytes_max)));
+        let Some(socket) = self.streaming_socket(conn) else { return Err(Pushed::Gone) };
+        let max = room.map_or(usize::MAX, |room| room.usable_bytes(socket.queue_bytes_max.unwrap_or(queue_bytes_max)));
         if !socket.unbounded && socket.queued > 0 && socket.queued.saturating_add(bytes) > max {
             return Err(Pushed::Full);
         }
         Ok(socket)
     }
 
-    fn queue_own(&mut self, conn: ConnId, bytes: &[u8], mark: u64, room: Option<Room>) -> Pushed {
-        match self.admit(conn, bytes.len(), room) {
+    fn queue_unshared_bytes(&mut self, conn: ConnId, bytes: &[u8], mark: u64, room: Option<QueueShare>) -> Pushed {
+        match self.socket_with_capacity(conn, bytes.len(), room) {
             Ok(socket) => {
-                socket.push_own(bytes, mark);
+                socket.push_unshared(bytes, mark);
                 Pushed::Queued
             }
             Err(refused) => refused,
@@ -175,7 +180,7 @@ impl<M> SimOutbox<M> {
     }
 }
 
-fn framed(text: &[u8]) -> Vec<u8> {
+fn encode_text_frame(text: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     encode_text(&mut frame, text);
     frame
@@ -208,26 +213,26 @@ impl<M> Outbox for SimOutbox<M> {
 
     fn respond(&mut self, conn: ConnId, response: Response) {
         (conn, response.status, &response.body).hash(&mut self.trace);
-        if let Some(socket) = self.answered(conn) {
+        if let Some(socket) = self.mark_answered(conn) {
             if response.close {
-                socket.end(Ending::Complete);
+                socket.begin_close(Ending::Complete);
             }
             socket.answers.push_back(response);
         }
     }
 
     fn open_event_stream(&mut self, conn: ConnId, open: EventStreamOpen) {
-        if let Some(socket) = self.answered(conn) {
-            socket.kind = Kind::Stream;
+        if let Some(socket) = self.mark_answered(conn) {
+            socket.kind = SocketKind::Stream;
             let mut first = Vec::new();
             StreamFraming::Chunked.encode(&mut first, open.first);
-            socket.push_own(&first, 0);
+            socket.push_unshared(&first, 0);
         }
     }
 
     fn upgrade(&mut self, conn: ConnId, upgrade: WebSocketUpgrade) {
-        if let Some(socket) = self.answered(conn) {
-            socket.kind = Kind::WebSocket;
+        if let Some(socket) = self.mark_answered(conn) {
+            socket.kind = SocketKind::WebSocket;
             socket.queue_bytes_max = Some(upgrade.rules.queue_bytes_max);
         }
     }
@@ -235,27 +240,27 @@ impl<M> Outbox for SimOutbox<M> {
     fn set_heartbeat(&mut self, _conn: ConnId, _interval: Duration) {}
 
     fn end_event_stream(&mut self, conn: ConnId, last: &[u8]) {
-        if let Some(socket) = self.open(conn) {
+        if let Some(socket) = self.streaming_socket(conn) {
             let mut bytes = Vec::new();
             StreamFraming::Chunked.encode(&mut bytes, last);
-            socket.push_own(&bytes, 0);
-            socket.end(Ending::Complete);
+            socket.push_unshared(&bytes, 0);
+            socket.begin_close(Ending::Complete);
         }
     }
 
     fn close_websocket(&mut self, conn: ConnId, _close: WebSocketClose<'_>) {
-        if let Some(socket) = self.open(conn) {
-            socket.end(Ending::Service);
+        if let Some(socket) = self.streaming_socket(conn) {
+            socket.begin_close(Ending::Service);
         }
     }
 
     fn cut(&mut self, conn: ConnId, last: &[u8], _close: WebSocketClose<'_>, ending: Ending) {
-        if let Some(socket) = self.open(conn) {
-            socket.cut();
+        if let Some(socket) = self.streaming_socket(conn) {
+            socket.discard_unsent();
             if !last.is_empty() {
-                socket.push_own(last, 0);
+                socket.push_unshared(last, 0);
             }
-            socket.end(ending);
+            socket.begin_close(ending);
         }
     }
 
@@ -267,10 +272,10 @@ impl<M> Outbox for SimOutbox<M> {
     }
 
     fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run {
-        self.write_run(lane, &framed(text))
+        self.write_run(lane, &encode_text_frame(text))
     }
 
-    fn push_run(&mut self, conn: ConnId, run: Run, room: Room, mark: u64) -> Pushed {
+    fn push_run(&mut self, conn: ConnId, run: Run, room: QueueShare, mark: u64) -> Pushed {
         let block = &self.blocks[usize::try_from(run.block & 0xff).unwrap()];
         let start = run.start as usize;
         assert!(
@@ -278,7 +283,7 @@ impl<M> Outbox for SimOutbox<M> {
             "a run must be used in the iteration that wrote it"
         );
         let bytes = block.bytes[start..start + run.len as usize].to_vec();
-        match self.admit(conn, bytes.len(), Some(room)) {
+        match self.socket_with_capacity(conn, bytes.len(), Some(room)) {
             Ok(socket) => {
                 socket.push(&bytes, run, mark);
                 Pushed::Queued
@@ -288,15 +293,15 @@ impl<M> Outbox for SimOutbox<M> {
     }
 
     fn push(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
-        self.queue_own(conn, bytes, mark, Some(Room::Whole))
+        self.queue_unshared_bytes(conn, bytes, mark, Some(QueueShare::Whole))
     }
 
     fn push_text(&mut self, conn: ConnId, text: &[u8], mark: u64) -> Pushed {
-        self.push(conn, &framed(text), mark)
+        self.push(conn, &encode_text_frame(text), mark)
     }
 
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
-        self.queue_own(conn, bytes, mark, None)
+        self.queue_unshared_bytes(conn, bytes, mark, None)
     }
 
     fn queued_bytes(&self, conn: ConnId) -> usize {
@@ -305,11 +310,11 @@ impl<M> Outbox for SimOutbox<M> {
 
     fn unsent(&self, conn: ConnId, visit: &mut dyn FnMut(Unsent)) {
         let Some(socket) = self.sockets.get(&conn) else { return };
-        socket.unsent().for_each(|(mark, bytes)| visit(Unsent { mark, bytes }));
+        socket.unsent_pieces().for_each(|(mark, bytes)| visit(Unsent { mark, bytes }));
     }
 
     fn notify_drained(&mut self, conn: ConnId) {
-        if let Some(socket) = self.open(conn) {
+        if let Some(socket) = self.streaming_socket(conn) {
             socket.wants_on_drained = true;
         }
     }
@@ -343,7 +348,7 @@ impl<M> Outbox for SimOutbox<M> {
         }
     }
 
-    fn tell_undone(&mut self, _group: Group, undone: Undone) {
+    fn tell_undone(&mut self, _group: Group, undone: UnprocessedBytes) {
         let before = std::mem::replace(&mut self.undone, undone);
         let bytes = &self.ingest_bytes[usize::from(self.core.0)];
         bytes.fetch_add(undone.ingest, Ordering::Relaxed);
@@ -353,7 +358,7 @@ impl<M> Outbox for SimOutbox<M> {
     fn admitted(&mut self, _group: Group, _bytes: usize) {}
 
     fn admits(&self, _group: Group) -> Admits {
-        self.note_backpressure(self.admits)
+        self.record_backpressure(self.admits)
     }
 }
 
@@ -371,7 +376,7 @@ impl<M: Mail> SimOutbox<M> {
             SendLane::Fanout => assert!(!self.ended[FANOUT], "only replies may be sent after the end of a lane"),
             SendLane::IngestReserved | SendLane::FanoutReserved => {}
         }
-        let (mail, is_ingest) = (Weighed::new(mail), lane.is_ingest());
+        let (mail, is_ingest) = (SizedMail::new(mail), lane.is_ingest());
         if is_ingest {
             self.ingest_bytes[usize::from(to.0)].fetch_add(mail.weight, Ordering::Relaxed);
         }
@@ -407,6 +412,6 @@ impl<M: Mail> Post<M> for SimOutbox<M> {
     fn ingest_room(&self, to: CoreId, _group: Group) -> Admits {
         self.checked_cores.borrow_mut().insert(to);
         let bytes = self.ingest_bytes[usize::from(to.0)].load(Ordering::Relaxed);
-        self.note_backpressure(self.ingest_room.min(Admits::of(bytes, self.limits.stage_bytes())))
+        self.record_backpressure(self.ingest_room.min(Admits::for_queue_size(bytes, self.limits.stage_bytes())))
     }
 }

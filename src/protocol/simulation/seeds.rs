@@ -12,8 +12,8 @@ const SAMPLE_DIVISOR: u64 = 20;
 const SAMPLE_MIN: u64 = 3;
 
 /// Runs the chosen seeds of a simulation that has `count` seeds, and prints the seed of a failure.
-pub(crate) fn each_seed(count: u64, mut run: impl FnMut(u64)) {
-    for seed in choose(count, std::env::var(VARIABLE).ok().as_deref()) {
+pub(crate) fn for_each_seed(count: u64, mut run: impl FnMut(u64)) {
+    for seed in choose_seeds(count, std::env::var(VARIABLE).ok().as_deref()) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(seed))) {
             eprintln!("simulation failed: {VARIABLE}={seed}");
             resume_unwind(panic);
@@ -26,7 +26,7 @@ pub(crate) fn runs_every_seed() -> bool {
     std::env::var(VARIABLE).as_deref() == Ok("all")
 }
 
-fn choose(count: u64, setting: Option<&str>) -> Range<u64> {
+fn choose_seeds(count: u64, setting: Option<&str>) -> Range<u64> {
     match setting {
         None => 0..(count / SAMPLE_DIVISOR).max(SAMPLE_MIN).min(count),
         Some("all") => 0..count,
@@ -38,10 +38,10 @@ fn choose(count: u64, setting: Option<&str>) -> Range<u64> {
 }
 
 #[test]
-fn the_setting_chooses_a_sample_all_seeds_or_one() {
-    assert_eq!(choose(300, None), 0..15);
-    assert_eq!(choose(15, None), 0..3);
-    assert_eq!(choose(2, None), 0..2);
-    assert_eq!(choose(300, Some("all")), 0..300);
-    assert_eq!(choose(300, Some("1000")), 1000..1001);
+fn seed_setting_selects_a_sample_or_all_seeds_or_one_seed() {
+    assert_eq!(choose_seeds(300, None), 0..15);
+    assert_eq!(choose_seeds(15, None), 0..3);
+    assert_eq!(choose_seeds(2, None), 0..2);
+    assert_eq!(choose_seeds(300, Some("all")), 0..300);
+    assert_eq!(choose_seeds(300, Some("1000")), 1000..1001);
 }

@@ -24,7 +24,7 @@ impl SimRequest {
     }
 
     /// Attaches a scoped token's principal to the request.
-    pub(crate) fn by(self, principal: &Arc<Principal>) -> Self {
+    pub(crate) fn with_principal(self, principal: &Arc<Principal>) -> Self {
         Self { principal: Some(Arc::clone(principal)), ..self }
     }
 
@@ -36,7 +36,7 @@ impl SimRequest {
     }
 
     /// Appends headers, each of which must end in CRLF.
-    pub(crate) fn with_fields(mut self, fields: &str) -> Self {
+    pub(crate) fn with_headers(mut self, fields: &str) -> Self {
         self.head.insert_str(self.head.len() - 2, fields);
         self
     }
@@ -49,7 +49,7 @@ impl SimRequest {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum SocketKind {
     Http,
     /// An SSE stream.
     Stream,
@@ -58,7 +58,7 @@ pub(crate) enum Kind {
 
 /// The state of a connection's current request.
 #[derive(Debug)]
-pub(crate) enum Exchange {
+pub(crate) enum RequestState {
     Idle,
     /// The body is being read.
     Body {
@@ -72,7 +72,7 @@ pub(crate) enum Exchange {
 }
 
 #[derive(Debug)]
-struct Piece {
+struct QueuedBytes {
     bytes: Vec<u8>,
     mark: u64,
     /// The block and the offset at which the piece ends.
@@ -81,13 +81,13 @@ struct Piece {
 
 #[derive(Debug)]
 pub(crate) struct Socket {
-    pub(crate) kind: Kind,
-    pub(crate) exchange: Exchange,
-    pieces: VecDeque<Piece>,
+    pub(crate) kind: SocketKind,
+    pub(crate) exchange: RequestState,
+    pieces: VecDeque<QueuedBytes>,
     sent: usize,
     pub(crate) queued: usize,
     /// Why the connection is closing. Once this is set, pushes fail. The test driver completes the close with
-    /// `Machine::disconnect`.
+    /// `SimEngine::disconnect`.
     pub(crate) ending: Option<Ending>,
     /// Whether `on_closing` has been called.
     pub(crate) closing_reported: bool,
@@ -119,8 +119,8 @@ pub(crate) struct Socket {
 impl Socket {
     pub(crate) fn new() -> Self {
         Self {
-            kind: Kind::Http,
-            exchange: Exchange::Idle,
+            kind: SocketKind::Http,
+            exchange: RequestState::Idle,
             pieces: VecDeque::new(),
             sent: 0,
             queued: 0,
@@ -147,17 +147,17 @@ impl Socket {
     }
 
     /// Returns whether a request body is in flight.
-    pub(crate) fn is_in_body(&self) -> bool {
-        matches!(self.exchange, Exchange::Body { .. }) && !self.is_closing()
+    pub(crate) fn is_receiving_body(&self) -> bool {
+        matches!(self.exchange, RequestState::Body { .. }) && !self.is_closing()
     }
 
     /// Returns whether input is waiting, even if the connection is paused. With `is_blocked`, only a body counts.
     pub(crate) fn has_unread(&self, is_blocked: bool) -> bool {
         match (self.kind, &self.exchange) {
-            (Kind::Http, Exchange::Body { .. }) => true,
-            (Kind::Http, Exchange::Idle) => !is_blocked && !self.requests.is_empty(),
-            (Kind::Http, Exchange::Answer) | (Kind::Stream, _) => false,
-            (Kind::WebSocket, _) => !is_blocked && !self.inbox.is_empty(),
+            (SocketKind::Http, RequestState::Body { .. }) => true,
+            (SocketKind::Http, RequestState::Idle) => !is_blocked && !self.requests.is_empty(),
+            (SocketKind::Http, RequestState::Answer) | (SocketKind::Stream, _) => false,
+            (SocketKind::WebSocket, _) => !is_blocked && !self.inbox.is_empty(),
         }
     }
 
@@ -167,7 +167,7 @@ impl Socket {
     }
 
     /// Starts closing, and cancels the timer. The first reason is kept.
-    pub(crate) fn end(&mut self, ending: Ending) {
+    pub(crate) fn begin_close(&mut self, ending: Ending) {
         self.ending.get_or_insert(ending);
         self.alarm = None;
     }
@@ -200,24 +200,25 @@ impl Socket {
             last.bytes.extend_from_slice(bytes);
             (last.mark, last.end) = (mark, end);
         } else {
-            self.pieces.push_back(Piece { bytes: bytes.to_vec(), mark, end });
+            self.pieces.push_back(QueuedBytes { bytes: bytes.to_vec(), mark, end });
         }
     }
 
-    pub(crate) fn push_own(&mut self, bytes: &[u8], mark: u64) {
+    pub(crate) fn push_unshared(&mut self, bytes: &[u8], mark: u64) {
         self.push(bytes, Run { block: u64::MAX, start: 0, len: u32::try_from(bytes.len()).unwrap() }, mark);
         self.pieces.back_mut().unwrap().end = (u64::MAX, u32::MAX);
     }
 
     /// Iterates over the queue, yielding each piece's mark and unsent byte count.
-    pub(crate) fn unsent(&self) -> impl Iterator<Item = (u64, usize)> {
+    pub(crate) fn unsent_pieces(&self) -> impl Iterator<Item = (u64, usize)> {
         let mut sent = self.sent;
         self.pieces.iter().map(move |piece| (piece.mark, piece.bytes.len() - std::mem::take(&mut sent)))
     }
 
     /// Discards the unsent bytes, except the rest of a partly sent message.
-    pub(crate) fn cut(&mut self) {
-        let message_len: fn(&[u8]) -> Option<usize> = if self.kind == Kind::WebSocket { frame_len } else { chunk_len };
+    pub(crate) fn discard_unsent(&mut self) {
+        let message_len: fn(&[u8]) -> Option<usize> =
+            if self.kind == SocketKind::WebSocket { frame_len } else { chunk_len };
         self.pieces.truncate(1);
         if let Some(front) = self.pieces.front_mut() {
             let mut end = 0;

@@ -3,15 +3,15 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use super::convert::{item_of, key_of, marks_of, place_key, position_of};
+use super::convert::{placement_to_position, session_watermarks, to_buffer_key, to_database_key, to_keyed_item};
 use super::label::SelectionQuery;
-use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
+use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 use crate::relay::replay::store::{
-    ArrivalVisitor, EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, MatchSummary, SessionBatch,
-    SessionFacts, StoreMiss, StoreResult, WalkStep,
+    ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep, ScanItem,
+    SessionBatch, SessionMetadata, StoreResult, StoreUnavailable,
 };
 use crate::store::history::{
-    ArrivalBounds, HistoryDatabase, HistoryError, HistoryResult, OwnerId, PlaceOrder, ScannedEvent, ScannedPlace,
+    ArrivalBounds, HistoryDatabase, HistoryError, HistoryResult, OwnerId, ScanOrder, ScannedEntry, ScannedEvent,
     StoredSession, StoredText,
 };
 
@@ -28,106 +28,115 @@ impl<'a> DiskStore<'a> {
         Self { database, current: RefCell::default(), error: RefCell::default() }
     }
 
-    /// Returns the error behind a [`StoreMiss`], if there was one.
+    /// Returns the error behind a [`StoreUnavailable`], if there was one.
     pub(super) fn finish(self) -> HistoryResult<()> {
         self.error.into_inner().map_or(Ok(()), Err)
     }
 
-    fn checked<T>(&self, result: HistoryResult<T>) -> StoreResult<T> {
+    fn convert_error_to_miss<T>(&self, result: HistoryResult<T>) -> StoreResult<T> {
         result.map_err(|error| {
             self.error.replace(Some(error));
-            StoreMiss
+            StoreUnavailable
         })
     }
 
-    fn find(&self, name: &str) -> StoreResult<Option<Rc<StoredSession>>> {
+    fn find_session(&self, name: &str) -> StoreResult<Option<Rc<StoredSession>>> {
         let mut current = self.current.borrow_mut();
         if current.as_ref().is_none_or(|current| *current.name != *name) {
-            *current = self.checked(self.database.session(name))?.map(Rc::new);
+            *current = self.convert_error_to_miss(self.database.session(name))?.map(Rc::new);
         }
         Ok(current.clone())
     }
 
-    fn facts(&self, session: &StoredSession) -> HistoryResult<SessionFacts> {
-        let marks = marks_of(session);
+    fn session_facts(&self, session: &StoredSession) -> HistoryResult<SessionMetadata> {
+        let marks = session_watermarks(session);
         let earliest = match session.removed {
-            Some(_) => self.database.earliest(session)?.and_then(position_of).or(marks.earliest_to_come()),
+            Some(_) => self
+                .database
+                .earliest_position(session)?
+                .and_then(placement_to_position)
+                .or(marks.next_expected_position()),
             None => marks.lowest_admitted(),
         };
         let (known_since, rank) = (session.id, session.last_arrival());
-        Ok(SessionFacts { marks, earliest, known_since, rank, has_uncertain_end: false })
+        Ok(SessionMetadata { marks, earliest, known_since, rank, has_uncertain_end: false })
     }
 
     /// Returns the text of a session's first wanted event in `order`, unless it is damaged.
-    fn first_text(
+    fn first_event_text(
         &self,
         session: &StoredSession,
-        order: PlaceOrder,
+        order: ScanOrder,
         selection: &EventSelection<'_>,
     ) -> StoreResult<Option<Vec<u8>>> {
         let mut first = None;
-        self.checked(self.database.events(session, order, &SelectionQuery(selection), &mut |found, text| {
-            if let StoredText::Intact(raw, _) = text {
-                first = Some(raw.to_vec());
-            }
-            matches!(found, ScannedPlace::Skipped(..))
-        }))?;
+        self.convert_error_to_miss(self.database.visit_session_events(
+            session,
+            order,
+            &SelectionQuery(selection),
+            &mut |found, text| {
+                if let StoredText::Intact(raw, _) = text {
+                    first = Some(raw.to_vec());
+                }
+                matches!(found, ScannedEntry::Skipped(..))
+            },
+        ))?;
         Ok(first)
     }
 }
 
 impl EventStore for DiskStore<'_> {
-    fn horizon(&self) -> LossHorizon {
+    fn loss_watermarks(&self) -> LossWatermarks {
         let ArrivalBounds { removed, forgotten, unattributed, .. } = self.database.bounds();
-        let thinned = self.database.thinned();
-        LossHorizon { removed, thinned: thinned.until, thinnings: thinned.version, forgotten, unattributed }
+        let thinned = self.database.thinned_range();
+        LossWatermarks { removed, thinned: thinned.until, thinnings: thinned.version, forgotten, unattributed }
     }
 
-    fn has_forgotten_unread(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {
-        self.checked(self.database.has_forgotten_unread(lowest, read_until))
+    fn may_have_lost_unread_events(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {
+        self.convert_error_to_miss(self.database.may_have_dropped_unread_events(lowest, read_until))
     }
 
-    fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {
-        self.checked(self.find(name)?.map(|session| self.facts(&session)).transpose())
+    fn session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
+        self.convert_error_to_miss(self.find_session(name)?.map(|session| self.session_facts(&session)).transpose())
     }
 
-    fn losses(
+    fn visit_losses(
         &self,
         after: u64,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
+        visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
     ) -> StoreResult<()> {
-        self.checked(
-            self.database.losses(after, &SelectionQuery(selection), &mut |session| {
-                Ok(visit(&session.name, &self.facts(session)?))
-            }),
-        )
+        self.convert_error_to_miss(self.database.visit_sessions_with_losses(
+            after,
+            &SelectionQuery(selection),
+            &mut |session| Ok(visit(&session.name, &self.session_facts(session)?)),
+        ))
     }
 
-    fn by_position(
+    fn scan_by_position(
         &self,
         name: &str,
         range: KeyRange,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(KeyedItem<'_>) -> bool,
+        visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
     ) -> StoreResult<bool> {
-        let Some(session) = self.find(name)? else { return Ok(true) };
+        let Some(session) = self.find_session(name)? else { return Ok(true) };
         let order = match range {
-            KeyRange::After(key) => PlaceOrder::After(key.map(place_key)),
-            KeyRange::Before(key) => PlaceOrder::Before(key.map(place_key)),
+            KeyRange::After(key) => ScanOrder::After(key.map(to_database_key)),
+            KeyRange::Before(key) => ScanOrder::Before(key.map(to_database_key)),
         };
-        self.checked(self.database.events(
+        self.convert_error_to_miss(self.database.visit_session_events(
             &session,
             order,
             &SelectionQuery(selection),
             &mut |found, text| match found {
-                ScannedPlace::Wanted(place) => visit(item_of(place, text)),
-                ScannedPlace::Skipped(key, cost) => visit(KeyedItem::Skipped(key_of(key), cost)),
+                ScannedEntry::Wanted(place) => visit(to_keyed_item(place, text)),
+                ScannedEntry::Skipped(key, cost) => visit(ScanItem::Skipped(to_buffer_key(key), cost)),
             },
         ))
     }
 
-    fn by_arrival(
+    fn scan_by_arrival(
         &self,
         after: u64,
         selection: &EventSelection<'_>,
@@ -136,28 +145,32 @@ impl EventStore for DiskStore<'_> {
     ) -> StoreResult<()> {
         let is_finished = self.database.scan(after, &SelectionQuery(selection), &mut |event| match event {
             ScannedEvent::Wanted(name, place, text) => {
-                visitor.item(name, item_of(place, text));
+                visitor.on_item(name, to_keyed_item(place, text));
                 visitor.advance(place.arrival, 0)
             }
             ScannedEvent::Skipped { arrival, cost } => visitor.advance(arrival, cost),
             ScannedEvent::Missing(arrival) => {
-                visitor.loss(None, arrival);
+                visitor.on_loss(None, arrival);
                 visitor.advance(arrival, 1)
             }
         });
-        if self.checked(is_finished)? {
-            visitor.advance(selection.until(), 0);
+        if self.convert_error_to_miss(is_finished)? {
+            visitor.advance(selection.last_wanted_arrival(), 0);
         }
         Ok(())
     }
 
-    fn is_in_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
-        self.checked(self.database.is_in_order(&SelectionQuery(selection)))
+    fn arrived_in_position_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
+        self.convert_error_to_miss(self.database.has_ordered_arrivals(&SelectionQuery(selection)))
     }
 
-    fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {
+    fn next_oldest_session(
+        &self,
+        walk: &mut RecencyScan,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<RecencyScanStep> {
         if walk.queue.is_empty() || walk.search.is_some() {
-            walk.search = self.checked(self.database.oldest_sessions(
+            walk.search = self.convert_error_to_miss(self.database.oldest_sessions(
                 walk.rank,
                 walk.search,
                 &mut walk.queue,
@@ -165,29 +178,31 @@ impl EventStore for DiskStore<'_> {
             ))?;
         }
         if walk.search.is_some() {
-            return Ok(WalkStep::Paused);
+            return Ok(RecencyScanStep::Paused);
         }
-        let Some(next) = walk.queue.pop() else { return Ok(WalkStep::End) };
+        let Some(next) = walk.queue.pop() else { return Ok(RecencyScanStep::End) };
         walk.rank = next.0;
-        Ok(WalkStep::Session(next))
+        Ok(RecencyScanStep::Session(next))
     }
 
-    fn newest(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
+    fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
         let (sessions, next) =
-            self.checked(self.database.latest_sessions(before, count, &SelectionQuery(selection)))?;
+            self.convert_error_to_miss(self.database.latest_sessions(before, count, &SelectionQuery(selection)))?;
         Ok(SessionBatch { sessions, next })
     }
 
-    fn summary(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
-        let Some(session) = self.find(name)? else { return Ok(Some(MatchSummary::default())) };
-        let Some(count) = self.checked(self.database.count(&session, &SelectionQuery(selection)))? else {
+    fn summarize_session(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
+        let Some(session) = self.find_session(name)? else { return Ok(Some(MatchSummary::default())) };
+        let Some(count) =
+            self.convert_error_to_miss(self.database.count_matching_events(&session, &SelectionQuery(selection)))?
+        else {
             return Ok(None);
         };
         if count == 0 {
             return Ok(Some(MatchSummary::default()));
         }
-        let first = self.first_text(&session, PlaceOrder::After(None), selection)?;
-        let latest = self.first_text(&session, PlaceOrder::Before(None), selection)?;
+        let first = self.first_event_text(&session, ScanOrder::After(None), selection)?;
+        let latest = self.first_event_text(&session, ScanOrder::Before(None), selection)?;
         Ok(first.zip(latest).map(|(first, latest)| MatchSummary { count, first, latest }))
     }
 }

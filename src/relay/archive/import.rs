@@ -4,7 +4,7 @@
 //! ([`imported_range`]). Cursors are translated in the same way. A database that is already in use has given those
 //! numbers out, so it appends the events, and the snapshot's cursors get a gap notice.
 
-use super::{incoming, timeline};
+use super::{timeline, to_incoming_event};
 use crate::relay::Relay;
 use crate::relay::buffer::ScanOrder;
 use crate::relay::cursor::imported_range;
@@ -15,15 +15,19 @@ use crate::store::history::{HistoryDatabase, HistoryResult, QuestionChange, Ques
 const STEP_EVENTS: usize = 4096;
 
 /// Stores the buffered events of `relays`, and writes them through to the disk. Returns how many were new.
-pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u64) -> HistoryResult<u64> {
+pub(crate) fn import_buffered_events(
+    database: &mut HistoryDatabase,
+    relays: &[Relay],
+    now_ms: u64,
+) -> HistoryResult<u64> {
     let Some(first) = relays.first() else { return Ok(0) };
     let is_unused = database.bounds().last == 0 && database.processes()?.is_empty();
     let (mut events, mut lost) = (Vec::new(), 0);
     for directory in relays.iter().map(|relay| relay.owner.directory()) {
-        let evicted = directory.remembered().map(|(_, marks)| marks.evicted_arrival());
-        let trimmed = directory.newest().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
+        let evicted = directory.all_tombstones().map(|(_, marks)| marks.evicted_arrival());
+        let trimmed = directory.newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
         lost = evicted.chain(trimmed).fold(lost.max(directory.forgotten_arrival()), u64::max);
-        for (_, session) in directory.held() {
+        for (_, session) in directory.oldest_first() {
             directory.scan(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
                 events.push((stored.arrival, directory, session));
                 true
@@ -38,16 +42,16 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
     let (mut parser, mut count) = (Parser::lenient(first.shared.fingerprinter.clone()), 0);
     let mut label = String::new();
     for step in events.chunks(STEP_EVENTS) {
-        database.keep_up()?;
+        database.run_urgent_maintenance()?;
         database.write(|database| {
             for (arrival, directory, session) in step {
                 if is_unused {
-                    database.skip_to(imported_range(*arrival).0);
+                    database.skip_to_arrival(imported_range(*arrival).0);
                 }
                 let (mut result, principal) = (Ok(false), directory.principal(*session));
                 directory.scan(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
                     if let Some(event) =
-                        parser.parse(stored.raw).ok().and_then(|event| incoming(&event, principal, &mut label))
+                        parser.parse(stored.raw).ok().and_then(|event| to_incoming_event(&event, principal, &mut label))
                     {
                         result = database.append(&event, now_ms);
                     }
@@ -63,7 +67,7 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
     processes.pop();
     if is_unused && (!events.is_empty() || !processes.is_empty()) {
         database.write(|database| {
-            database.skip_to(imported_range(first.owner.arrival()).1);
+            database.skip_to_arrival(imported_range(first.owner.last_arrival()).1);
             database.record_loss(imported_range(lost).1);
             let last = database.bounds().last;
             processes.into_iter().for_each(|process| database.add_process(timeline::process_row(process, last, true)));
@@ -71,10 +75,10 @@ pub(crate) fn import(database: &mut HistoryDatabase, relays: &[Relay], now_ms: u
         })?;
     }
     // A request without the evicted events around it would hide their loss from a resume, so it is not stored.
-    let until_ms = relays.iter().map(|relay| relay.owner.evicted_questions_until(now_ms)).fold(0, u64::max);
+    let until_ms = relays.iter().map(|relay| relay.owner.questions_incomplete_until(now_ms)).fold(0, u64::max);
     if until_ms > now_ms {
         let loss = QuestionChange::Lost(QuestionLoss { arrival: database.bounds().last, until_ms });
-        database.write(|database| database.change_question(&loss))?;
+        database.write(|database| database.apply_question_change(&loss))?;
     }
     database.sync().map(|()| count)
 }

@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 
 use crate::relay::event::{Event, Fingerprinter, Parser};
-use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
+use crate::relay::filter::group_match::{GroupMatch, KnownAttributes};
 use crate::relay::replay::store::{EventSelection, ReadScope};
 use crate::store::history::{IndexQuery, NamePattern};
 
@@ -20,7 +20,7 @@ pub(super) fn write_label(event: &Event<'_>, label: &mut String) {
 }
 
 /// Returns a function that finds the label of a stored event.
-pub(crate) fn labeller() -> impl FnMut(&[u8]) -> String {
+pub(crate) fn label_extractor() -> impl FnMut(&[u8]) -> String {
     let mut parser = Parser::lenient(Fingerprinter::new());
     move |json| {
         let mut label = String::new();
@@ -31,7 +31,7 @@ pub(crate) fn labeller() -> impl FnMut(&[u8]) -> String {
     }
 }
 
-fn attributes_of(label: &str) -> Option<KnownAttributes<'_>> {
+fn parse_label(label: &str) -> Option<KnownAttributes<'_>> {
     let (line, agent) = label.split_once('\n').map_or((label, None), |(line, agent)| (line, Some(agent)));
     let [severity @ b'0'..=b'7', capture @ b'0'..=b'7', ..] = line.as_bytes() else { return None };
     Some(KnownAttributes { session: None, kind: line.get(2..), agent, levels: Some((severity - b'0', capture - b'0')) })
@@ -41,24 +41,24 @@ fn attributes_of(label: &str) -> Option<KnownAttributes<'_>> {
 pub(super) struct SelectionQuery<'a>(pub(super) &'a EventSelection<'a>);
 
 impl IndexQuery for SelectionQuery<'_> {
-    fn until_of(&self, session: &str) -> Option<u64> {
-        self.0.until_of(session)
+    fn arrival_limit(&self, session: &str) -> Option<u64> {
+        self.0.last_arrival_for_session(session)
     }
 
-    fn untils(&self) -> RangeInclusive<u64> {
+    fn arrival_limit_range(&self) -> RangeInclusive<u64> {
         let lowest = match self.0.scope {
             ReadScope::Owner(_, until) => until,
             ReadScope::Joint(untils) => untils.cores().iter().filter_map(|core| untils.get(core)).min().unwrap_or(0),
         };
-        lowest..=self.0.until()
+        lowest..=self.0.last_wanted_arrival()
     }
 
-    fn times(&self) -> RangeInclusive<i64> {
+    fn time_range(&self) -> RangeInclusive<i64> {
         self.0.times.clone()
     }
 
-    fn wants(&self, session: Option<&str>, label: Option<&str>) -> Option<bool> {
-        let known = KnownAttributes { session, ..label.and_then(attributes_of).unwrap_or_default() };
+    fn matches(&self, session: Option<&str>, label: Option<&str>) -> Option<bool> {
+        let known = KnownAttributes { session, ..label.and_then(parse_label).unwrap_or_default() };
         match self.0.filter.matches_group(known) {
             GroupMatch::None => Some(false),
             GroupMatch::Unknown => None,
@@ -66,7 +66,7 @@ impl IndexQuery for SelectionQuery<'_> {
         }
     }
 
-    fn patterns(&self, count_max: usize) -> Option<Vec<NamePattern<'_>>> {
+    fn session_patterns(&self, count_max: usize) -> Option<Vec<NamePattern<'_>>> {
         let rules = self.0.filter.session_rules()?;
         let names = rules.iter().flat_map(|[names, _]| *names).map(|name| NamePattern::Exact(name));
         let prefixes = rules.iter().flat_map(|[_, prefixes]| *prefixes).map(|prefix| NamePattern::Prefix(prefix));

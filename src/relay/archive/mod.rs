@@ -28,11 +28,11 @@ use crate::ops::principals::PrincipalUsage;
 use crate::relay::buffer::agent_hash;
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Event, Parser, Scope};
-use crate::relay::mail::archive::{ArchiveLink, ArchiveMail, ArchiveRequest, ArchiveStatus};
-use crate::relay::mail::erase::Erasure;
+use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest, ArchiveResponse, ArchiveStatus};
+use crate::relay::mail::erase::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::page::PageRequest;
-use crate::relay::mail::{OwnedBatch, RelayMail};
+use crate::relay::mail::replay_page::PageRequest;
+use crate::relay::mail::{OwnerBatch, RelayMail};
 use crate::relay::questions::rules::REQUEST;
 use crate::relay::replay::{ReadOutcome, read_archive};
 use crate::relay::{Relay, Shared};
@@ -72,7 +72,7 @@ pub(crate) struct ArchiveWorker {
     removal: RemovalStep,
     unlogged: [UnloggedRemoval; 3],
     /// The erasures whose clients wait, each with the round of scrubbing that covers it and its client's core.
-    erasures: Vec<(u64, CoreId, Box<Erasure>)>,
+    erasures: Vec<(u64, CoreId, Box<EraseRequest>)>,
     /// The bytes of new events, halved at every tick.
     recent_bytes: u64,
     writeback: Option<LogWriteback>,
@@ -106,10 +106,10 @@ impl ArchiveWorker {
         let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
         let mut relays: Vec<_> = relays.into_iter().collect();
         let first = relays.first().expect("a relay has at least one core");
-        let timeline = Arc::new(timeline::begin_process(&mut database, first.owner.timeline())?);
+        let timeline = Arc::new(timeline::register_process(&mut database, first.owner.timeline())?);
         relays.iter_mut().for_each(|relay| relay.owner.attach_archive(link.clone(), Arc::clone(&timeline)));
         let mut tables: Vec<_> = relays.iter_mut().map(|relay| relay.owner.questions_mut()).collect();
-        questions::restore(&mut database, &mut tables, &shared);
+        questions::restore_question_tables(&mut database, &mut tables, &shared);
         Ok(Self {
             timeline,
             database,
@@ -139,7 +139,7 @@ impl ArchiveWorker {
 
     /// Returns the function of a thread that writes the log to the disk in advance. It ends after this worker.
     pub(crate) fn start_writeback(&mut self) -> impl FnOnce() + Send + use<> {
-        let (writeback, run) = LogWriteback::new(self.database.log_syncer());
+        let (writeback, run) = LogWriteback::new(self.database.wal_sync_callback());
         self.writeback = Some(writeback);
         run
     }
@@ -157,8 +157,8 @@ impl ArchiveWorker {
         }
         self.report_removed(None);
         // This only shortens the next start.
-        while self.database.index_some() == Ok(true) {}
-        if let Err(error) = self.database.empty_log() {
+        while self.database.run_indexing_step() == Ok(true) {}
+        if let Err(error) = self.database.truncate_wal() {
             warn!(%error, "the newest events remain in history.db-wal, so keep that file with history.db");
         }
     }
@@ -179,32 +179,33 @@ impl ArchiveWorker {
                 ArchiveRequest::Read(reader, request) => self.reads.push_back((owner, reader, request)),
                 ArchiveRequest::Questions(more) => changes.extend(more),
                 ArchiveRequest::Erase(erasure) => {
-                    self.write(std::mem::take(&mut batches), now_ms, post);
+                    self.write_batches(std::mem::take(&mut batches), now_ms, post);
                     self.begin_erasure(owner, erasure, post);
                 }
                 ArchiveRequest::ConfirmErasure(client, erasure) => {
-                    self.erasures.push((self.database.covering_scrub(), client, erasure));
+                    self.erasures.push((self.database.required_scrub_round(), client, erasure));
                     self.resume_removal();
                 }
             }
         }
-        self.write(batches, now_ms, post);
+        self.write_batches(batches, now_ms, post);
         if !changes.is_empty() {
             // A failure leaves the rows of closed questions, which the next start removes.
-            let _unrecorded =
-                self.database.write(|database| changes.iter().try_for_each(|change| database.change_question(change)));
+            let _unrecorded = self
+                .database
+                .write(|database| changes.iter().try_for_each(|change| database.apply_question_change(change)));
         }
-        self.remove_some(now_ms, post);
-        self.publish_removed(post);
+        self.run_removal_step(now_ms, post);
+        self.notify_owners_of_removal(post);
         self.shared.set_stored_sessions(self.database.session_count());
         for _ in 0..PAGES_PER_STEP {
             let Some((owner, reader, request)) = self.reads.pop_front() else { break };
-            self.read(owner, reader, *request, now_ms, post);
+            self.read_page(owner, reader, *request, now_ms, post);
         }
         let is_quiet = self.failed_ms.is_none() && now_ms.abs_diff(busy_ms) >= TICK_MS;
         if self.is_untidy && is_quiet && self.removal == RemovalStep::Idle {
             // A failure here loses nothing, and the next write reports its cause.
-            self.is_untidy = self.database.tidy() == Ok(true);
+            self.is_untidy = self.database.run_idle_maintenance() == Ok(true);
             self.removal = RemovalStep::Sync;
         }
         !self.reads.is_empty() || self.removal != RemovalStep::Idle || (self.is_untidy && is_quiet)
@@ -218,29 +219,35 @@ impl ArchiveWorker {
         let synced = self.database.sync();
         self.resume_removal();
         if let Err(error) = result.and(synced) {
-            self.note_outcome(Err(error), now_ms);
+            self.report_write_result(Err(error), now_ms);
         }
-        if let Ok((bytes, _)) = self.database.size() {
+        if let Ok((bytes, _)) = self.database.file_and_used_bytes() {
             self.metrics.history_bytes.set(bytes);
         }
-        if let Ok(Some(shares)) = self.database.take_shares() {
+        if let Ok(Some(shares)) = self.database.take_principal_usage() {
             self.shared.principals().set_history_bytes(shares);
         }
-        self.metrics.history_span_seconds.set(self.database.span_ms(now_ms) / 1000);
+        self.metrics.history_span_seconds.set(self.database.retained_span_ms(now_ms) / 1000);
     }
 
-    fn write(&mut self, mut batches: Vec<(CoreId, Box<OwnedBatch>)>, now_ms: u64, post: &mut ArchivePost<'_>) {
+    fn write_batches(&mut self, mut batches: Vec<(CoreId, Box<OwnerBatch>)>, now_ms: u64, post: &mut ArchivePost<'_>) {
         if batches.is_empty() {
             return;
         }
         let mut is_written = false;
         if self.failed_ms.is_none_or(|failed| now_ms.abs_diff(failed) >= RETRY_MS) {
             let bytes = batches.iter().map(|(_, owned)| owned.batch.bytes_len() as u64).sum();
-            let result = self.database.make_room(bytes).and_then(|()| self.database.keep_up()).and_then(|()| {
-                self.database.write(|database| {
-                    batches.iter_mut().map(|(_, batch)| append(database, batch, now_ms)).sum::<HistoryResult<u64>>()
-                })
-            });
+            let result =
+                self.database.ensure_disk_space(bytes).and_then(|()| self.database.run_urgent_maintenance()).and_then(
+                    |()| {
+                        self.database.write(|database| {
+                            batches
+                                .iter_mut()
+                                .map(|(_, batch)| append_batch(database, batch, now_ms))
+                                .sum::<HistoryResult<u64>>()
+                        })
+                    },
+                );
             if let Ok(stored) = result {
                 let bounds = self.database.bounds();
                 self.status.set_committed(bounds.last, bounds.disordered);
@@ -252,20 +259,20 @@ impl ArchiveWorker {
                 }
                 (is_written, self.is_untidy) = (true, true);
             }
-            self.note_outcome(result.map(drop), now_ms);
+            self.report_write_result(result.map(drop), now_ms);
         }
         if !is_written {
             self.metrics.history_events_refused.add(batches.iter().map(|(_, owned)| owned.batch.len() as u64).sum());
         }
         while let Some(&(owner, _)) = batches.first() {
             let own = batches.extract_if(.., |(other, _)| *other == owner).map(|(_, batch)| batch).collect();
-            let answer = if is_written { ArchiveMail::Written(own) } else { ArchiveMail::NotWritten(own) };
+            let answer = if is_written { ArchiveResponse::Written(own) } else { ArchiveResponse::NotWritten(own) };
             post(owner, RelayNotice::Archive(answer).into());
         }
     }
 
     /// Makes the owners drop from memory what retention has removed.
-    fn publish_removed(&mut self, post: &mut ArchivePost<'_>) {
+    fn notify_owners_of_removal(&mut self, post: &mut ArchivePost<'_>) {
         if let Some(bounds) = self.database.committed_bounds().filter(|bounds| bounds.removed > self.expired) {
             (self.expired, self.is_untidy) = (bounds.removed, true);
             self.resume_removal();
@@ -274,7 +281,7 @@ impl ArchiveWorker {
     }
 
     /// Reports the beginning and the end of a failure to write.
-    fn note_outcome(&mut self, result: HistoryResult<()>, now_ms: u64) {
+    fn report_write_result(&mut self, result: HistoryResult<()>, now_ms: u64) {
         let Err(error) = result else {
             self.failed_ms = None;
             if std::mem::take(&mut self.is_failure_logged) {
@@ -284,13 +291,20 @@ impl ArchiveWorker {
         };
         self.failed_ms = Some(now_ms);
         self.metrics.history_write_errors.increment();
-        if is_due(&mut self.write_logged_ms, now_ms) {
+        if should_log_error(&mut self.write_logged_ms, now_ms) {
             self.is_failure_logged = true;
             error!(%error, "cannot write history.db, so publishers get 503; check the free space in AEP_DATA_DIR");
         }
     }
 
-    fn read(&mut self, owner: CoreId, reader: CoreId, request: PageRequest, now_ms: u64, post: &mut ArchivePost<'_>) {
+    fn read_page(
+        &mut self,
+        owner: CoreId,
+        reader: CoreId,
+        request: PageRequest,
+        now_ms: u64,
+        post: &mut ArchivePost<'_>,
+    ) {
         let requester = request.requester;
         let page = self.database.read(|database| {
             let store = DiskStore::new(database);
@@ -298,9 +312,9 @@ impl ArchiveWorker {
             store.finish().map(|()| outcome)
         });
         self.metrics.history_pages.increment();
-        if self.database.take_damage() {
+        if self.database.take_damage_flag() {
             self.metrics.history_read_errors.increment();
-            if is_due(&mut self.damage_logged_ms, now_ms) {
+            if should_log_error(&mut self.damage_logged_ms, now_ms) {
                 error!("history.db has damaged events, so clients get a notice instead of them; check the disk");
             }
         }
@@ -309,7 +323,7 @@ impl ArchiveWorker {
             Ok(ReadOutcome::Missed(_) | ReadOutcome::Reconnect(_)) => {}
             Err(error) => {
                 self.metrics.history_read_errors.increment();
-                if is_due(&mut self.read_logged_ms, now_ms) {
+                if should_log_error(&mut self.read_logged_ms, now_ms) {
                     error!(%error, "cannot read history.db, so clients must retry; if it is damaged, restore a backup");
                 }
             }
@@ -334,7 +348,7 @@ impl ArchiveWorker {
 }
 
 /// Returns whether an error may be logged now, and if so records the time.
-fn is_due(logged_ms: &mut Option<u64>, now_ms: u64) -> bool {
+fn should_log_error(logged_ms: &mut Option<u64>, now_ms: u64) -> bool {
     let is_due = logged_ms.is_none_or(|logged| now_ms.abs_diff(logged) >= LOG_INTERVAL_MS);
     if is_due {
         *logged_ms = Some(now_ms);
@@ -343,23 +357,23 @@ fn is_due(logged_ms: &mut Option<u64>, now_ms: u64) -> bool {
 }
 
 /// Numbers a batch's events and stores those that are new and have a session. Returns how many it stored.
-fn append(database: &mut HistoryDatabase, owned: &mut OwnedBatch, now_ms: u64) -> HistoryResult<u64> {
+fn append_batch(database: &mut HistoryDatabase, owned: &mut OwnerBatch, now_ms: u64) -> HistoryResult<u64> {
     owned.arrival = database.bounds().last;
     // Only the database decides what is a duplicate. Otherwise memory could lack an event that the disk has.
     owned.batch.make_fingerprints_unique(owned.arrival);
     let (mut stored, mut label) = (0, String::new());
     for (index, event) in (0..).zip(owned.batch.events()) {
-        match incoming(&event, owned.publisher(index as usize), &mut label) {
+        match to_incoming_event(&event, owned.publisher(index as usize), &mut label) {
             Some(event) if database.append(&event, now_ms)? => stored += 1,
             Some(_) => owned.stored_before.push(index),
-            None => database.skip_to(database.bounds().last + 1),
+            None => database.skip_to_arrival(database.bounds().last + 1),
         }
     }
     Ok(stored)
 }
 
 /// Returns what is stored of an event, or `None` if it has no session. `label` is a buffer.
-fn incoming<'a>(
+fn to_incoming_event<'a>(
     event: &Event<'a>,
     publisher: Option<&Arc<PrincipalUsage>>,
     label: &'a mut String,
@@ -376,7 +390,7 @@ fn incoming<'a>(
         // A command's `agent` names its sender, not the session's agent.
         agent: if event.scope() == Scope::Command { 0 } else { agent_hash(event.agent()) },
         principal: publisher.map_or(0, |publisher| publisher.key()),
-        position: event.position().map(convert::placement_of),
+        position: event.position().map(convert::position_to_placement),
         identity: identity.finish().cast_signed(),
         time_ms: event.time_ms(),
         label,

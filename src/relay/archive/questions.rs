@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use tracing::error;
 
-use super::convert::position_of;
+use super::convert::placement_to_position;
 use super::disk::DiskStore;
 use super::label::SelectionQuery;
-use crate::protocol::owners::{CoreMask, CoreNumbers};
+use crate::protocol::owners::{CoreMask, PerCoreNumbers};
 use crate::relay::Shared;
 use crate::relay::buffer::Key;
 use crate::relay::event::Parser;
@@ -19,17 +19,21 @@ use crate::relay::filter::Filter;
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::claims::SessionClaim;
 use crate::relay::questions::rules::{CLOSING_FILTER, REQUEST, STEP_FILTER};
-use crate::relay::replay::store::{ANY_TIME, EventSelection, EventStore, KeyRange, KeyedItem, ReadScope, StoreResult};
+use crate::relay::replay::store::{ANY_TIME, EventSelection, EventStore, KeyRange, ReadScope, ScanItem, StoreResult};
 use crate::store::history::{HistoryDatabase, HistoryResult, QuestionLoss, QuestionRow};
 
 /// One session's rows, by arrival number.
 type SessionRows = BTreeMap<u64, QuestionRow>;
 
 /// Fills the tables, which are indexed by owner. Damage does not stop the relay, but marks the tables as incomplete.
-pub(super) fn restore(database: &mut HistoryDatabase, tables: &mut [&mut QuestionTable], shared: &Shared) {
-    tables.iter_mut().for_each(|table| table.keep_journal());
+pub(super) fn restore_question_tables(
+    database: &mut HistoryDatabase,
+    tables: &mut [&mut QuestionTable],
+    shared: &Shared,
+) {
+    tables.iter_mut().for_each(|table| table.enable_journal());
     let mut reader = QuestionReader::new(shared, database.bounds().last);
-    let listed = database.list_earlier_questions(&SelectionQuery(&reader.filters.select(&reader.filters.requests)));
+    let listed = database.backfill_questions(&SelectionQuery(&reader.filters.select(&reader.filters.requests)));
     let read = database.read(|database| reader.read_all(database, tables));
     if let Err(error) = listed.and(read) {
         error!(%error, "cannot read all open questions from history.db; check the disk and its free space");
@@ -40,7 +44,7 @@ pub(super) fn restore(database: &mut HistoryDatabase, tables: &mut [&mut Questio
 /// The selections of events that a restore reads.
 struct QuestionFilters<'a> {
     shared: &'a Shared,
-    until: CoreNumbers,
+    until: PerCoreNumbers,
     requests: Filter,
     closing: Filter,
     steps: Filter,
@@ -62,7 +66,7 @@ impl<'a> QuestionReader<'a> {
         let parse = |text: &str| Filter::parse(text.as_bytes(), usize::MAX).expect("the filter is valid");
         let filters = QuestionFilters {
             shared,
-            until: CoreNumbers::new(CoreMask::all(shared.owners.cores()), last_arrival),
+            until: PerCoreNumbers::new(CoreMask::all(shared.owners.cores()), last_arrival),
             requests: parse(&format!(r#"{{"type":"{REQUEST}"}}"#)),
             closing: parse(CLOSING_FILTER),
             steps: parse(STEP_FILTER),
@@ -73,9 +77,9 @@ impl<'a> QuestionReader<'a> {
     fn read_all(&mut self, database: &HistoryDatabase, tables: &mut [&mut QuestionTable]) -> HistoryResult<()> {
         let loss = database.question_loss()?;
         tables.iter_mut().for_each(|table| table.add_loss(loss));
-        for (session, key) in database.spent_calls()? {
+        for (session, key) in database.question_closing_calls()? {
             if let Some(table) = tables.get_mut(usize::from(self.filters.shared.owners.owner_of(&*session).0)) {
-                table.restore_spent_call(&session, key);
+                table.restore_used_call(&session, key);
             }
         }
         let mut sessions: BTreeMap<Option<Arc<str>>, SessionRows> = BTreeMap::new();
@@ -103,20 +107,21 @@ impl<'a> QuestionReader<'a> {
     ) -> StoreResult<()> {
         let client = rows.values().rev().find_map(|row| row.client.clone());
         let applied_call = rows.values().map(|row| row.applied_call).max().unwrap_or(0);
-        let key_before = |row: &QuestionRow| Key::new(position_of(row.placement), row.arrival.saturating_sub(1));
+        let key_before =
+            |row: &QuestionRow| Key::new(placement_to_position(row.placement), row.arrival.saturating_sub(1));
         let mut after = rows.values().map(key_before).min();
         let mut is_finished = false;
         while !is_finished {
             // Most events are steps, so they are read only while one can end a question.
-            let needs_steps = table.awaits_step(session);
+            let needs_steps = table.is_waiting_for_agent_step(session);
             let selection = self.filters.select(if needs_steps { &self.filters.steps } else { &self.filters.closing });
-            is_finished = store.by_position(session, KeyRange::After(after), &selection, &mut |item| {
+            is_finished = store.scan_by_position(session, KeyRange::After(after), &selection, &mut |item| {
                 after = Some(item.key());
                 apply_item(item, rows, applied_call, table, &mut self.parser);
-                table.awaits_step(session) == needs_steps
+                table.is_waiting_for_agent_step(session) == needs_steps
             })?;
         }
-        if let Some(highest) = store.session(session)?.and_then(|facts| facts.marks.highest_admitted()) {
+        if let Some(highest) = store.session_metadata(session)?.and_then(|facts| facts.marks.highest_admitted()) {
             table.close_before_epoch(session, highest.epoch);
         }
         if let Some(client) = client {
@@ -127,7 +132,7 @@ impl<'a> QuestionReader<'a> {
 }
 
 fn apply_item(
-    item: KeyedItem<'_>,
+    item: ScanItem<'_>,
     rows: &mut SessionRows,
     applied_call: u64,
     table: &mut QuestionTable,
@@ -135,7 +140,7 @@ fn apply_item(
 ) {
     let arrival = item.key().arrival();
     match item {
-        KeyedItem::Event(stored) => {
+        ScanItem::Event(stored) => {
             let Ok(event) = parser.parse(stored.raw) else { return };
             if event.kind() == REQUEST
                 && let Some(row) = rows.remove(&arrival)
@@ -146,7 +151,7 @@ fn apply_item(
             }
         }
         // The row stays, so that every start reports the loss.
-        KeyedItem::Damaged(_) if rows.remove(&arrival).is_some() => table.add_loss(QuestionLoss::unknown(arrival)),
-        KeyedItem::Damaged(_) | KeyedItem::Skipped(..) => {}
+        ScanItem::Damaged(_) if rows.remove(&arrival).is_some() => table.add_loss(QuestionLoss::unknown(arrival)),
+        ScanItem::Damaged(_) | ScanItem::Skipped(..) => {}
     }
 }

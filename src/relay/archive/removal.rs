@@ -5,11 +5,11 @@
 
 use tracing::{error, info};
 
-use super::{ArchivePost, ArchiveWorker, is_due};
+use super::{ArchivePost, ArchiveWorker, should_log_error};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::RemovalReason;
-use crate::relay::mail::archive::ArchiveMail;
-use crate::relay::mail::erase::Erasure;
+use crate::relay::mail::archive::ArchiveResponse;
+use crate::relay::mail::erase::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::store::history::{HistoryError, HistoryResult, RemovalCause, RemovedAmount};
 
@@ -40,15 +40,15 @@ pub(super) struct UnloggedRemoval {
 }
 
 impl ArchiveWorker {
-    pub(super) fn begin_erasure(&mut self, owner: CoreId, mut erasure: Box<Erasure>, post: &mut ArchivePost<'_>) {
+    pub(super) fn begin_erasure(&mut self, owner: CoreId, mut erasure: Box<EraseRequest>, post: &mut ArchivePost<'_>) {
         let owner_at = |arrival| self.timeline.owner_at(&erasure.session, arrival);
-        match self.database.begin_erasure_of(&erasure.session, owner_at) {
+        match self.database.begin_session_erasure(&erasure.session, owner_at) {
             Ok(was_found) => erasure.was_found = was_found,
-            Err(error) => fail(&mut erasure, &error),
+            Err(error) => mark_erasure_failed(&mut erasure, &error),
         }
         self.is_untidy = true;
         self.resume_removal();
-        post(owner, RelayNotice::Archive(ArchiveMail::Erased(erasure)).into());
+        post(owner, RelayNotice::Archive(ArchiveResponse::Erased(erasure)).into());
     }
 
     pub(super) fn resume_removal(&mut self) {
@@ -58,11 +58,11 @@ impl ArchiveWorker {
     }
 
     /// Takes one step, if there is work.
-    pub(super) fn remove_some(&mut self, now_ms: u64, post: &mut ArchivePost<'_>) {
+    pub(super) fn run_removal_step(&mut self, now_ms: u64, post: &mut ArchivePost<'_>) {
         let next = match self.removal {
             RemovalStep::Idle => return,
             RemovalStep::Sync => self.database.sync().map(|()| RemovalStep::Remove),
-            RemovalStep::Remove => self.database.remove_some().map(|has_worked| match has_worked {
+            RemovalStep::Remove => self.database.run_removal_step().map(|has_worked| match has_worked {
                 true if self.recent_bytes < BUSY_BYTES => RemovalStep::Sync,
                 true => RemovalStep::Remove,
                 false => RemovalStep::Idle,
@@ -72,21 +72,21 @@ impl ArchiveWorker {
         self.removal = *next.as_ref().unwrap_or(&RemovalStep::Idle);
         self.report_removed(Some(now_ms));
         if let Err(error) = next {
-            self.answer_erasures(self.erasures.len(), &Err(error.clone()), post);
-            return self.note_outcome(Err(error), now_ms);
+            self.reply_to_erasures(self.erasures.len(), &Err(error.clone()), post);
+            return self.report_write_result(Err(error), now_ms);
         }
         let scrubbed = self.erasures.iter().take_while(|(round, ..)| self.database.has_scrubbed(*round)).count();
         if scrubbed > 0 || !self.database.is_erasing() {
             let result = self.database.finish_erasures();
-            self.answer_erasures(scrubbed, &result, post);
+            self.reply_to_erasures(scrubbed, &result, post);
         }
     }
 
     /// Answers the `count` erasures that have waited longest.
-    fn answer_erasures(&mut self, count: usize, result: &HistoryResult<()>, post: &mut ArchivePost<'_>) {
+    fn reply_to_erasures(&mut self, count: usize, result: &HistoryResult<()>, post: &mut ArchivePost<'_>) {
         for (_, client, mut erasure) in self.erasures.drain(..count) {
             if let Err(error) = result {
-                fail(&mut erasure, error);
+                mark_erasure_failed(&mut erasure, error);
                 if erasure.was_found {
                     self.database.expect_repeated_erasure(&erasure.session);
                 }
@@ -98,17 +98,17 @@ impl ArchiveWorker {
     /// Counts what has been removed, and logs the removals that have ended. Without a time, logs all that is left.
     pub(super) fn report_removed(&mut self, now_ms: Option<u64>) {
         for ((cause, label, reason), unlogged) in CAUSES.into_iter().zip(&mut self.unlogged) {
-            let amount = self.database.take_removed(cause);
+            let amount = self.database.take_removed_amount(cause);
             self.metrics.history_events_removed.add(label, amount.events);
             self.metrics.history_removed_bytes.add(label, amount.bytes);
             unlogged.amount = unlogged.amount + amount;
             let is_time = |now_ms| match cause {
                 RemovalCause::Erasure => !self.database.is_erasing(),
-                _ => !self.database.has_expired_rows() && is_due(&mut unlogged.logged_ms, now_ms),
+                _ => !self.database.has_expired_rows() && should_log_error(&mut unlogged.logged_ms, now_ms),
             };
             if unlogged.amount.events > 0 && now_ms.is_none_or(is_time) {
                 let RemovedAmount { events, bytes } = std::mem::take(&mut unlogged.amount);
-                let heaviest = self.database.last_heaviest().filter(|_| cause == RemovalCause::Size);
+                let heaviest = self.database.last_heaviest_principal().filter(|_| cause == RemovalCause::Size);
                 let heaviest = heaviest.and_then(|key| self.shared.principals().find(key));
                 let principal = heaviest.as_ref().map(|heaviest| heaviest.name());
                 info!(events, bytes, principal, "removed events from the history because {reason}");
@@ -117,7 +117,7 @@ impl ArchiveWorker {
     }
 }
 
-fn fail(erasure: &mut Erasure, error: &HistoryError) {
+fn mark_erasure_failed(erasure: &mut EraseRequest, error: &HistoryError) {
     erasure.has_failed = true;
     error!(%error, "cannot erase a session from history.db completely; repeat the request");
 }

@@ -6,7 +6,7 @@ use crate::relay::cursor::{ArchivedProcess, CursorTimeline};
 use crate::store::history::{HistoryDatabase, HistoryResult, ProcessRow};
 
 /// Records the process that `own` belongs to. Returns its timeline as the continuation of the stored processes.
-pub(super) fn begin_process(database: &mut HistoryDatabase, own: &CursorTimeline) -> HistoryResult<CursorTimeline> {
+pub(super) fn register_process(database: &mut HistoryDatabase, own: &CursorTimeline) -> HistoryResult<CursorTimeline> {
     let (earlier, last) = (database.processes()?, database.bounds().last);
     let ends = earlier.iter().skip(1).map(|next| next.began_after).chain([last]);
     let valid = earlier.iter().zip(ends).filter(|(row, _)| (1..=CORES_MAX).contains(&row.cores.into()));
@@ -14,7 +14,7 @@ pub(super) fn begin_process(database: &mut HistoryDatabase, own: &CursorTimeline
         let owners = Owners::with_keys(row.cores.into(), row.keys);
         ArchivedProcess { id: row.id, owners, end, is_imported: row.is_imported }
     });
-    let timeline = own.continuing_archive(archived.collect());
+    let timeline = own.with_archived_processes(archived.collect());
     own.processes().for_each(|process| database.add_process(process_row(process, last, false)));
     // After a failure, the first commit that succeeds records the process.
     let _unrecorded = database.write(|_| Ok(()));

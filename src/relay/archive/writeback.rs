@@ -45,7 +45,7 @@ mod tests {
 
     use super::*;
 
-    fn syncs_after(commits: u64, bytes: u64) -> usize {
+    fn count_syncs_after_commits(commits: u64, bytes: u64) -> usize {
         let syncs = Cell::new(0);
         let (mut link, run) = LogWriteback::new(|| syncs.set(syncs.get() + 1));
         (0..commits).for_each(|_| link.on_commit(bytes));
@@ -56,13 +56,13 @@ mod tests {
 
     #[test]
     fn the_log_is_written_after_many_small_commits_or_one_large_one() {
-        assert_eq!(syncs_after(10, 300), 0);
-        assert_eq!(syncs_after(100, 300), 1);
-        assert_eq!(syncs_after(1, STEP_BYTES), 1);
+        assert_eq!(count_syncs_after_commits(10, 300), 0);
+        assert_eq!(count_syncs_after_commits(100, 300), 1);
+        assert_eq!(count_syncs_after_commits(1, STEP_BYTES), 1);
     }
 
     #[test]
-    fn a_slow_disk_neither_blocks_commits_nor_collects_requests() {
-        assert_eq!(syncs_after(1000, STEP_BYTES), 1);
+    fn a_slow_disk_neither_blocks_commits_nor_piles_up_sync_requests() {
+        assert_eq!(count_syncs_after_commits(1000, STEP_BYTES), 1);
     }
 }

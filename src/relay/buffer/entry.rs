@@ -3,7 +3,7 @@
 use crate::base::segment_pool::Segment;
 use crate::relay::event::{Outline, Position};
 
-use super::marks::Key;
+use super::watermarks::Key;
 
 /// The metadata of one buffered event.
 #[derive(Debug)]
@@ -16,7 +16,7 @@ pub(super) struct Entry {
     pub(super) duplicate_arrival: u64,
     /// A keyed hash of `(source, id)`.
     pub(super) fingerprint: u128,
-    pub(super) body: Body,
+    pub(super) body: BodyLocation,
     /// The event's length in bytes.
     pub(super) len: u32,
     /// Whether the event has a position of its own.
@@ -30,7 +30,7 @@ impl Entry {
         arrival: 0,
         duplicate_arrival: 0,
         fingerprint: 0,
-        body: Body::VACANT,
+        body: BodyLocation::VACANT,
         len: 0,
         sequenced: false,
         outline: Outline::NONE,
@@ -47,7 +47,7 @@ impl Entry {
 
 /// The location of an event's bytes.
 #[derive(Debug)]
-pub(super) enum Body {
+pub(super) enum BodyLocation {
     /// Contiguous, in a segment shared with other records.
     Whole(RecordLocation),
     /// Split over dedicated segments, in order.
@@ -62,7 +62,7 @@ pub(super) struct RecordLocation {
     pub(super) at: u16,
 }
 
-impl Body {
+impl BodyLocation {
     /// The body of a vacant entry. It matches no record.
     pub(super) const VACANT: Self = Self::Whole(RecordLocation { segment: u32::MAX, at: 0 });
 }

@@ -15,9 +15,9 @@
 use std::collections::VecDeque;
 
 use super::entry::Entry;
-use super::fingerprints::{BUCKET_BYTES, Fingerprints, buckets_for};
-use super::marks::Key;
-use crate::base::segment_pool::{NoRoom, SegmentPool};
+use super::fingerprints::{BUCKET_BYTES, Fingerprints, bucket_count_for};
+use super::watermarks::Key;
+use crate::base::segment_pool::{PoolFull, SegmentPool};
 
 const CAPACITY_MIN: usize = 8;
 /// The size of an entry and its slots in `order` and `vacant`.
@@ -88,15 +88,15 @@ impl EntryTable {
     }
 
     /// Returns the current arrivals above `after` in ascending order, including duplicates.
-    pub(super) fn arrived(&self, after: u64) -> impl Iterator<Item = (u64, &Entry)> {
+    pub(super) fn arrivals_after(&self, after: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let start = self.arrivals.partition_point(|arrival| arrival.number <= after);
         let since = self.arrivals.range(start..);
-        since.filter(|&&arrival| is_current(&self.entries, arrival)).map(|a| (a.number, self.entry(a.id)))
+        since.filter(|&&arrival| is_current_arrival(&self.entries, arrival)).map(|a| (a.number, self.entry(a.id)))
     }
 
     /// Returns the entries whose first arrival is in `(after, until]`, in order of arrival.
-    pub(super) fn first_arrived(&self, after: u64, until: u64) -> impl Iterator<Item = &Entry> {
-        let arrivals = self.arrived(after).take_while(move |(number, _)| *number <= until);
+    pub(super) fn entries_arrived_between(&self, after: u64, until: u64) -> impl Iterator<Item = &Entry> {
+        let arrivals = self.arrivals_after(after).take_while(move |(number, _)| *number <= until);
         arrivals.filter(|(number, entry)| *number == entry.arrival).map(|(_, entry)| entry)
     }
 
@@ -106,20 +106,20 @@ impl EntryTable {
     }
 
     /// Reserves capacity for one more entry and its arrival. The capacity doubles, up to `entries_max`.
-    pub(super) fn reserve(&mut self, pool: &mut SegmentPool, entries_max: usize) -> Result<(), NoRoom> {
+    pub(super) fn reserve(&mut self, pool: &mut SegmentPool, entries_max: usize) -> Result<(), PoolFull> {
         if self.order.len() == self.capacity {
             let capacity = (self.capacity * 2).max(CAPACITY_MIN).min(entries_max).max(self.capacity + 1);
             // Ids have 32 bits, and `u32::MAX` marks an empty bucket.
             if capacity >= u32::MAX as usize {
-                return Err(NoRoom);
+                return Err(PoolFull);
             }
             pool.charge(table_bytes(capacity) - table_bytes(self.capacity))?;
             let more = capacity - self.capacity;
             self.entries.reserve_exact(more);
             self.order.reserve_exact(capacity - self.order.len());
             self.vacant.reserve_exact(capacity - self.vacant.len());
-            if buckets_for(capacity) != buckets_for(self.capacity) || self.capacity == 0 {
-                self.fingerprints.rehash(buckets_for(capacity));
+            if bucket_count_for(capacity) != bucket_count_for(self.capacity) || self.capacity == 0 {
+                self.fingerprints.rehash(bucket_count_for(capacity));
             }
             self.capacity = capacity;
         }
@@ -128,12 +128,12 @@ impl EntryTable {
 
     /// Reserves capacity for one more arrival by removing stale items. If that frees less than a quarter, the capacity
     /// doubles, which keeps the amortized cost constant.
-    pub(super) fn reserve_arrival(&mut self, pool: &mut SegmentPool) -> Result<(), NoRoom> {
+    pub(super) fn reserve_arrival(&mut self, pool: &mut SegmentPool) -> Result<(), PoolFull> {
         if self.arrivals.len() < self.arrivals_capacity {
             return Ok(());
         }
         let entries = &self.entries;
-        self.arrivals.retain(|&arrival| is_current(entries, arrival));
+        self.arrivals.retain(|&arrival| is_current_arrival(entries, arrival));
         if self.arrivals.len() * 4 > self.arrivals_capacity * 3 || self.arrivals_capacity == 0 {
             let capacity = (self.arrivals_capacity * 2).max(CAPACITY_MIN);
             pool.charge((capacity - self.arrivals_capacity) * ARRIVAL_BYTES)?;
@@ -200,7 +200,7 @@ impl EntryTable {
     }
 
     fn drop_stale_arrivals(&mut self) {
-        while self.arrivals.front().is_some_and(|&arrival| !is_current(&self.entries, arrival)) {
+        while self.arrivals.front().is_some_and(|&arrival| !is_current_arrival(&self.entries, arrival)) {
             self.arrivals.pop_front();
         }
     }
@@ -213,7 +213,7 @@ impl EntryTable {
         assert_eq!(self.fingerprints.len(), self.order.len());
         assert!(self.order.iter().is_sorted_by(|&&a, &&b| self.entry(a).key() < self.entry(b).key()));
         assert!(self.arrivals.iter().is_sorted_by(|a, b| a.number < b.number));
-        assert!(self.arrivals.front().is_none_or(|&first| is_current(&self.entries, first)));
+        assert!(self.arrivals.front().is_none_or(|&first| is_current_arrival(&self.entries, first)));
         for &id in &self.order {
             let entry = self.entry(id);
             assert!(entry.arrival > 0 && (entry.placement.is_some() || !entry.sequenced));
@@ -226,13 +226,13 @@ impl EntryTable {
 }
 
 /// Returns whether the item's entry still has its number. Numbers are unique, so a reused id cannot match.
-fn is_current(entries: &[Entry], arrival: Arrival) -> bool {
+fn is_current_arrival(entries: &[Entry], arrival: Arrival) -> bool {
     let entry = &entries[arrival.id as usize];
     entry.arrival == arrival.number || entry.duplicate_arrival == arrival.number
 }
 
 fn table_bytes(capacity: usize) -> usize {
-    let buckets = if capacity == 0 { 0 } else { buckets_for(capacity) };
+    let buckets = if capacity == 0 { 0 } else { bucket_count_for(capacity) };
     capacity * ENTRY_BYTES + buckets * BUCKET_BYTES
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Fingerprints {
 }
 
 /// Returns the number of buckets that keeps the load factor at or below 3/4.
-pub(super) fn buckets_for(entries: usize) -> usize {
+pub(super) fn bucket_count_for(entries: usize) -> usize {
     (entries + entries.div_ceil(3)).next_power_of_two()
 }
 
@@ -37,14 +37,14 @@ impl Fingerprints {
         let empty = vec![FingerprintBucket { tag: 0, id: EMPTY }; buckets].into_boxed_slice();
         for bucket in std::mem::replace(&mut self.buckets, empty) {
             if bucket.id != EMPTY {
-                self.place(bucket);
+                self.place_bucket(bucket);
             }
         }
     }
 
     /// Returns the first id whose tag matches `fingerprint` and for which `is_match` is true.
     pub(super) fn find(&self, fingerprint: u128, is_match: impl Fn(u32) -> bool) -> Option<u32> {
-        let tag = tag(fingerprint);
+        let tag = bucket_tag(fingerprint);
         self.probe(tag)
             .find(|&at| self.buckets[at].tag == tag && is_match(self.buckets[at].id))
             .map(|at| self.buckets[at].id)
@@ -52,54 +52,55 @@ impl Fingerprints {
 
     /// Loads the buckets of `fingerprints` into the CPU cache. The loads are independent, so their misses overlap.
     pub(super) fn prefetch(&self, fingerprints: impl Iterator<Item = u128>) {
-        let buckets = fingerprints.filter_map(|fingerprint| self.buckets.get(self.home(tag(fingerprint))));
+        let buckets =
+            fingerprints.filter_map(|fingerprint| self.buckets.get(self.home_bucket(bucket_tag(fingerprint))));
         std::hint::black_box(buckets.fold(0, |sum, bucket| sum ^ bucket.id));
     }
 
     /// Adds a new entry. The table must have an empty bucket.
     pub(super) fn insert(&mut self, fingerprint: u128, id: u32) {
-        self.place(FingerprintBucket { tag: tag(fingerprint), id });
+        self.place_bucket(FingerprintBucket { tag: bucket_tag(fingerprint), id });
     }
 
     pub(super) fn remove(&mut self, fingerprint: u128, id: u32) {
-        let Some(mut hole) = self.probe(tag(fingerprint)).find(|&at| self.buckets[at].id == id) else {
+        let Some(mut hole) = self.probe(bucket_tag(fingerprint)).find(|&at| self.buckets[at].id == id) else {
             debug_assert!(false, "the entry's fingerprint is not in the table");
             return;
         };
-        let mut next = self.step(hole);
+        let mut next = self.next_bucket(hole);
         while self.buckets[next].id != EMPTY {
             // The entry can fill the hole unless its home bucket is after the hole.
-            let from_home = next.wrapping_sub(self.home(self.buckets[next].tag)) & self.mask();
+            let from_home = next.wrapping_sub(self.home_bucket(self.buckets[next].tag)) & self.mask();
             let from_hole = next.wrapping_sub(hole) & self.mask();
             if from_home >= from_hole {
                 self.buckets[hole] = self.buckets[next];
                 hole = next;
             }
-            next = self.step(next);
+            next = self.next_bucket(next);
         }
         self.buckets[hole].id = EMPTY;
     }
 
     /// Returns the occupied buckets from the tag's home bucket up to the first empty one.
     fn probe(&self, tag: u32) -> impl Iterator<Item = usize> {
-        let home = self.home(tag);
+        let home = self.home_bucket(tag);
         let all = (0..self.buckets.len()).map(move |distance| home.wrapping_add(distance) & self.mask());
         all.take_while(|&at| self.buckets[at].id != EMPTY)
     }
 
-    fn place(&mut self, bucket: FingerprintBucket) {
-        let mut at = self.home(bucket.tag);
+    fn place_bucket(&mut self, bucket: FingerprintBucket) {
+        let mut at = self.home_bucket(bucket.tag);
         while self.buckets[at].id != EMPTY {
-            at = self.step(at);
+            at = self.next_bucket(at);
         }
         self.buckets[at] = bucket;
     }
 
-    fn home(&self, tag: u32) -> usize {
+    fn home_bucket(&self, tag: u32) -> usize {
         tag as usize & self.mask()
     }
 
-    fn step(&self, at: usize) -> usize {
+    fn next_bucket(&self, at: usize) -> usize {
         (at + 1) & self.mask()
     }
 
@@ -115,7 +116,7 @@ impl Fingerprints {
 
 /// Returns the bits stored in a bucket. The low ones select the home bucket; the rest reject most mismatches without
 /// loading the entry.
-fn tag(fingerprint: u128) -> u32 {
+fn bucket_tag(fingerprint: u128) -> u32 {
     fingerprint as u32
 }
 

@@ -11,25 +11,26 @@
 //! - At most `events_max` events are buffered; the lowest position is evicted first. After the limit is lowered, each
 //!   admission evicts up to 1,000 events until it is met.
 //! - Every buffered event can be found by its fingerprint, and no two share one.
-//! - A [`NoRoom`] error leaves the session's events unchanged.
+//! - A [`PoolFull`] error leaves the session's events unchanged.
 //! - Admission is O(1) for an event that sorts last, as nearly all do.
 
 mod entry;
 mod entry_table;
 mod fingerprints;
-mod marks;
 #[cfg(test)]
 mod model_tests;
 mod paging;
 mod record_log;
+mod watermarks;
 
-pub use marks::Marks;
-pub(crate) use marks::{Key, agent_hash};
 pub(crate) use paging::ScanOrder;
-pub use paging::{CatchUpCursor, PageCursor, PageEnd, ReplayCursor, Stored};
+pub use paging::{CatchUpCursor, PageCursor, PageEnd, ReplayCursor, StoredEvent};
+pub use watermarks::Marks;
+pub(crate) use watermarks::{Key, agent_hash};
 
-use crate::base::segment_pool::{NoRoom, SegmentPool};
+use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::relay::buffer::entry::Entry;
+pub use crate::relay::compat::buffer::*;
 use crate::relay::event::{Outline, Position};
 use entry_table::EntryTable;
 use record_log::RecordLog;
@@ -116,18 +117,18 @@ impl SessionBuffer {
 
     /// Returns the lowest arrival number among the events held.
     pub(crate) fn first_arrival(&self) -> Option<u64> {
-        self.table.arrived(0).next().map(|(number, _)| number)
+        self.table.arrivals_after(0).next().map(|(number, _)| number)
     }
 
     /// Returns the lowest arrival number above `after` among the events held.
     pub(crate) fn next_arrival(&self, after: u64, with_duplicates: bool) -> Option<u64> {
-        let next = self.table.arrived(after).find(|(number, entry)| with_duplicates || *number == entry.arrival);
+        let next = self.table.arrivals_after(after).find(|(number, entry)| with_duplicates || *number == entry.arrival);
         next.map(|(number, _)| number)
     }
 
     /// Evicts the lowest events until none is left that arrived up to `arrival`.
     pub(crate) fn expire(&mut self, pool: &mut SegmentPool, arrival: u64) {
-        let mut left = self.table.first_arrived(0, arrival).count();
+        let mut left = self.table.entries_arrived_between(0, arrival).count();
         while left > 0
             && let Some(lowest) = self.table.lowest()
         {
@@ -158,15 +159,15 @@ impl SessionBuffer {
         pool: &mut SegmentPool,
         event: &NewEvent<'_>,
         events_max: usize,
-    ) -> Result<Admission, NoRoom> {
+    ) -> Result<Admission, PoolFull> {
         if let Some(id) = self.table.find(event.fingerprint) {
             self.table.reserve_arrival(pool)?;
             self.table.record_duplicate(id, event.arrival);
             self.last_arrival = event.arrival;
             return Ok(Admission::Duplicate);
         }
-        let len = u32::try_from(event.raw.len()).map_err(|_| NoRoom)?;
-        let placement = self.placement(event);
+        let len = u32::try_from(event.raw.len()).map_err(|_| PoolFull)?;
+        let placement = self.sort_position(event);
         let below_all = self.table.lowest().is_some_and(|lowest| placement < lowest.placement);
         if below_all && self.table.len() >= events_max {
             return Ok(self.evict_on_arrival(event));
@@ -200,7 +201,7 @@ impl SessionBuffer {
 
     /// Records an event as evicted on arrival because memory is full, so that resumes report the gap. A duplicate is
     /// still detected, but its arrival is not recorded.
-    pub fn admit_unkept(&mut self, event: &NewEvent<'_>) -> Admission {
+    pub fn admit_as_evicted(&mut self, event: &NewEvent<'_>) -> Admission {
         if self.table.find(event.fingerprint).is_some() { Admission::Duplicate } else { self.evict_on_arrival(event) }
     }
 
@@ -219,7 +220,7 @@ impl SessionBuffer {
     pub fn close(mut self, pool: &mut SegmentPool) -> Marks {
         for entry in self.table.take_all(pool) {
             self.marks.on_evicted(entry.key(), entry.sequenced);
-            self.log.free_if_spread(pool, entry.body);
+            self.log.free_if_multi_segment(pool, entry.body);
         }
         self.log.clear(pool);
         self.marks
@@ -227,25 +228,25 @@ impl SessionBuffer {
 
     /// Returns the earliest available position if a resume from `from` may have a gap.
     #[must_use]
-    pub fn exhausted(&self, from: Position) -> Option<Position> {
-        if self.marks.is_exhausted(from) { self.earliest() } else { None }
+    pub fn gap_position(&self, from: Position) -> Option<Position> {
+        if self.marks.may_have_gap_after(from) { self.earliest() } else { None }
     }
 
     /// Returns the lowest buffered position or, without one, the position after the highest ever admitted.
     #[must_use]
     pub fn earliest(&self) -> Option<Position> {
-        self.table.ascending(|_| false).find_map(Entry::position).or_else(|| self.marks.earliest_to_come())
+        self.table.ascending(|_| false).find_map(Entry::position).or_else(|| self.marks.next_expected_position())
     }
 
     /// Returns the event's sort position. An event without `seq` follows the highest buffered or evicted position.
-    fn placement(&self, event: &NewEvent<'_>) -> Option<Position> {
+    fn sort_position(&self, event: &NewEvent<'_>) -> Option<Position> {
         let buffered = || self.table.highest().and_then(|entry| entry.placement);
         event.position.or_else(|| buffered().max(self.marks.highest_evicted()))
     }
 
     /// Records an event as admitted and evicted, without storing it.
     fn evict_on_arrival(&mut self, event: &NewEvent<'_>) -> Admission {
-        let placement = self.placement(event);
+        let placement = self.sort_position(event);
         self.marks.on_admitted(event.position);
         self.marks.on_evicted(Key { placement, arrival: event.arrival }, event.position.is_some());
         self.last_arrival = event.arrival;

@@ -71,7 +71,7 @@ struct BufferModel {
     reader: Option<Reader>,
 }
 
-fn at((epoch, seq): (u64, u64)) -> Position {
+fn to_position((epoch, seq): (u64, u64)) -> Position {
     Position { epoch, seq }
 }
 
@@ -88,13 +88,13 @@ impl BufferModel {
         }
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply_step(&mut self, step: Step) {
         match step {
-            Step::Admit(position, fingerprint, bytes) => self.admit(position.map(at), fingerprint, bytes),
+            Step::Admit(position, fingerprint, bytes) => self.admit(position.map(to_position), fingerprint, bytes),
             Step::Unkept(position, fingerprint) => {
                 self.arrival += 1;
-                let event = self.event(position.map(at), fingerprint, 3);
-                let admission = self.buffer.admit_unkept(&new_event(&event, position.map(at)));
+                let event = self.make_event(position.map(to_position), fingerprint, 3);
+                let admission = self.buffer.admit_as_evicted(&new_event(&event, position.map(to_position)));
                 if self.held.iter().any(|held| held.fingerprint == event.fingerprint) {
                     assert_eq!(admission, Admission::Duplicate);
                 } else {
@@ -115,13 +115,13 @@ impl BufferModel {
                 self.buffer = SessionBuffer::new(marks);
                 self.evicted.append(&mut self.held);
             }
-            Step::Read(from) => self.subscribe(from.map(at)),
-            Step::Page(bytes_max) => self.page(bytes_max),
+            Step::Read(from) => self.subscribe(from.map(to_position)),
+            Step::Page(bytes_max) => self.read_page(bytes_max),
         }
         self.check();
     }
 
-    fn event(&self, position: Option<Position>, fingerprint: u8, bytes: usize) -> Event {
+    fn make_event(&self, position: Option<Position>, fingerprint: u8, bytes: usize) -> Event {
         // The pattern repeats after 256 bytes, and copying is much faster than computing in an unoptimised build.
         let period: Vec<u8> = (0..256).map(|at| (at * 31 + self.arrival) as u8).collect();
         let mut raw = period.repeat(bytes.div_ceil(period.len()));
@@ -138,7 +138,7 @@ impl BufferModel {
 
     fn admit(&mut self, position: Option<Position>, fingerprint: u8, bytes: usize) {
         self.arrival += 1;
-        let event = self.event(position, fingerprint, bytes);
+        let event = self.make_event(position, fingerprint, bytes);
         let before = (*self.buffer.marks(), self.buffer.last_arrival());
         let admission = self.buffer.admit(&mut self.pool, &new_event(&event, position), EVENTS_MAX);
         let Ok(admission) = admission else {
@@ -176,21 +176,21 @@ impl BufferModel {
         });
     }
 
-    fn page(&mut self, bytes_max: usize) {
+    fn read_page(&mut self, bytes_max: usize) {
         let Some(mut reader) = self.reader.take() else {
             return;
         };
         let (mut served, mut scratch) = (Vec::new(), Vec::new());
-        let by_arrival = self.replay_done(&reader);
-        let mut visit = |stored: Stored<'_>| served.push((stored.arrival, stored.position, stored.raw.to_vec()));
+        let by_arrival = self.is_replay_done(&reader);
+        let mut visit = |stored: StoredEvent<'_>| served.push((stored.arrival, stored.position, stored.raw.to_vec()));
         let finished = if let Some(cursor) = reader.replay {
-            reader.gap_reported |= self.buffer.overtaken(&cursor).is_some();
+            reader.gap_reported |= self.buffer.replay_gap_position(&cursor).is_some();
             let until = reader.arrived_until;
             let end = self.buffer.page(&self.pool, cursor, until, bytes_max, &mut scratch, &mut visit);
             reader.replay = Some(end.next).filter(|_| !end.finished);
             end.finished
         } else {
-            reader.gap_reported |= self.buffer.catch_up_overtaken(&reader.catch_up).is_some();
+            reader.gap_reported |= self.buffer.catch_up_gap_position(&reader.catch_up).is_some();
             let cursor = reader.catch_up;
             let end = self.buffer.page(&self.pool, cursor, self.arrival, bytes_max, &mut scratch, &mut visit);
             reader.catch_up = end.next;
@@ -213,7 +213,7 @@ impl BufferModel {
         self.reader = Some(reader);
     }
 
-    fn replay_done(&self, reader: &Reader) -> bool {
+    fn is_replay_done(&self, reader: &Reader) -> bool {
         reader.replay.is_none()
     }
 
@@ -252,12 +252,12 @@ impl BufferModel {
         for epoch in 0..3 {
             for seq in 0..12 {
                 let from = Position { epoch, seq };
-                assert_eq!(self.buffer.exhausted(from), self.exhausted(from), "from {from}");
+                assert_eq!(self.buffer.gap_position(from), self.gap_position(from), "from {from}");
             }
         }
     }
 
-    fn exhausted(&self, from: Position) -> Option<Position> {
+    fn gap_position(&self, from: Position) -> Option<Position> {
         let positions = || self.admitted.iter().filter_map(Event::position);
         let lowest = positions().min();
         let adjacent = |lowest: Position| lowest.epoch == from.epoch && lowest.seq == from.seq + 1;
@@ -279,7 +279,7 @@ fn new_event(event: &Event, position: Option<Position>) -> NewEvent<'_> {
     }
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn arbitrary_steps() -> impl Strategy<Value = Vec<Step>> {
     let position = || prop::option::weighted(0.8, (0u64..3, 0u64..12));
     let bytes = prop_oneof![6 => 1usize..600, 3 => 2000usize..20_000, 1 => 30_000usize..150_000];
     let step = prop_oneof![
@@ -297,9 +297,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn behaves_like_the_model(chunks in 1usize..12, steps in steps()) {
+    fn session_buffer_matches_a_naive_model(chunks in 1usize..12, steps in arbitrary_steps()) {
         let mut model = BufferModel::new(chunks * CHUNK_BYTES + 3000);
-        steps.into_iter().for_each(|step| model.take(step));
+        steps.into_iter().for_each(|step| model.apply_step(step));
     }
 }
 
@@ -316,13 +316,13 @@ impl Session {
         Self { pool, buffer: SessionBuffer::default(), arrival: 0 }
     }
 
-    fn admit(&mut self, position: (u64, u64), bytes: usize, events_max: usize) -> Result<Admission, NoRoom> {
+    fn admit(&mut self, position: (u64, u64), bytes: usize, events_max: usize) -> Result<Admission, PoolFull> {
         self.arrival += 1;
         let raw: Vec<u8> = self.arrival.to_le_bytes().into_iter().cycle().take(bytes).collect();
         let fingerprint = u128::from(self.arrival.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let event = NewEvent {
             raw: &raw,
-            position: Some(at(position)),
+            position: Some(to_position(position)),
             fingerprint,
             arrival: self.arrival,
             outline: Outline::NONE,
@@ -386,7 +386,7 @@ fn largest_event_is_stored_intact_and_fully_freed() {
     let mut session = Session::new(20 << 20);
     session.admit((0, 1), 16 << 20, 10).unwrap();
     let held = session.pool.held_bytes();
-    assert_eq!(session.admit((0, 2), 16 << 20, 10), Err(NoRoom));
+    assert_eq!(session.admit((0, 2), 16 << 20, 10), Err(PoolFull));
     assert_eq!(session.pool.held_bytes(), held);
     session.check();
     assert_eq!(session.buffer.trim_lowest(&mut session.pool, 1), 1);
@@ -396,16 +396,22 @@ fn largest_event_is_stored_intact_and_fully_freed() {
 #[test]
 fn the_same_event_is_admitted_again_once_it_was_evicted() {
     let mut session = Session::new(1 << 20);
-    let event = NewEvent { raw: b"{}", position: Some(at((0, 1))), fingerprint: 7, arrival: 1, outline: Outline::NONE };
+    let event = NewEvent {
+        raw: b"{}",
+        position: Some(to_position((0, 1))),
+        fingerprint: 7,
+        arrival: 1,
+        outline: Outline::NONE,
+    };
     assert!(matches!(session.buffer.admit(&mut session.pool, &event, 1), Ok(Admission::Placed { kept: true, .. })));
     let copy = NewEvent { arrival: 2, ..event };
     assert_eq!(session.buffer.admit(&mut session.pool, &copy, 1), Ok(Admission::Duplicate));
-    let next = NewEvent { position: Some(at((0, 2))), fingerprint: 8, arrival: 3, ..event };
+    let next = NewEvent { position: Some(to_position((0, 2))), fingerprint: 8, arrival: 3, ..event };
     session.buffer.admit(&mut session.pool, &next, 1).unwrap();
     let late = NewEvent { arrival: 4, ..event };
     let admission = session.buffer.admit(&mut session.pool, &late, 1).unwrap();
-    assert_eq!(admission, Admission::Placed { placement: Some(at((0, 1))), kept: false, evicted: 1 });
-    assert_eq!(session.buffer.exhausted(at((0, 0))), Some(at((0, 2))));
+    assert_eq!(admission, Admission::Placed { placement: Some(to_position((0, 1))), kept: false, evicted: 1 });
+    assert_eq!(session.buffer.gap_position(to_position((0, 0))), Some(to_position((0, 2))));
 }
 
 #[test]
@@ -414,7 +420,7 @@ fn repeated_duplicates_do_not_grow_the_buffer() {
     for arrival in 1..100_000 {
         let event = NewEvent {
             raw: b"{}",
-            position: Some(at((0, arrival % 2))),
+            position: Some(to_position((0, arrival % 2))),
             fingerprint: (arrival % 2).into(),
             arrival,
             outline: Outline::NONE,

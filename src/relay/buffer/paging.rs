@@ -5,12 +5,12 @@
 //! later events by arrival ([`CatchUpCursor`]). The session is not copied. Cursors hold keys and arrival numbers rather
 //! than entry ids, so they stay valid across admissions, evictions and the recreation of the session.
 //!
-//! Call [`SessionBuffer::overtaken`] before each page to detect evictions ahead of the cursor since the previous page.
+//! Call [`SessionBuffer::replay_gap_position`] before each page to detect evictions ahead of the cursor since the previous page.
 //! It never misses one, but may report a gap again if positions below long-evicted ones were readmitted.
 
 use super::SessionBuffer;
-use super::marks::{Key, Marks};
 use super::record_log::RecordLog;
+use super::watermarks::{Key, Marks};
 use crate::base::segment_pool::SegmentPool;
 use crate::relay::buffer::entry::Entry;
 use crate::relay::event::{Outline, Position};
@@ -51,7 +51,7 @@ pub struct PageEnd<C> {
 
 /// An event read from the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stored<'a> {
+pub struct StoredEvent<'a> {
     /// The event's position, if it has one.
     pub position: Option<Position>,
     /// The event's position, or the one it follows if it has none. `None` sorts first.
@@ -64,7 +64,7 @@ pub struct Stored<'a> {
     pub raw: &'a [u8],
 }
 
-impl<'a> Stored<'a> {
+impl<'a> StoredEvent<'a> {
     fn new(entry: &Entry, arrival: u64, raw: &'a [u8]) -> Self {
         let Entry { placement, outline, .. } = *entry;
         Self { position: entry.position(), placement, arrival, outline, raw }
@@ -84,7 +84,7 @@ pub(crate) enum ScanOrder {
     Before(Option<Key>),
 }
 
-impl Stored<'_> {
+impl StoredEvent<'_> {
     pub(crate) fn key(&self) -> Key {
         Key { placement: self.placement, arrival: self.arrival }
     }
@@ -94,11 +94,11 @@ impl ReplayCursor {
     /// Creates a cursor over all buffered events.
     #[must_use]
     pub fn everything(marks: &Marks) -> Self {
-        Self { from: None, last_served: None, evictions: marks.evictions() }
+        Self { from: None, last_served: None, evictions: marks.eviction_count() }
     }
 
     /// Creates a cursor over the events after `from`, including unsequenced ones placed at `from`.
-    /// [`SessionBuffer::exhausted`] reports gaps that already exist.
+    /// [`SessionBuffer::gap_position`] reports gaps that already exist.
     #[must_use]
     pub fn after(marks: &Marks, from: Position) -> Self {
         Self { from: Some(from), ..Self::everything(marks) }
@@ -107,8 +107,10 @@ impl ReplayCursor {
     /// Returns whether an event ahead of the cursor was evicted since the last page. Always false for
     /// [`ReplayCursor::everything`].
     #[must_use]
-    pub fn is_overtaken(&self, marks: &Marks) -> bool {
-        self.from.is_some_and(|from| marks.evictions() != self.evictions && marks.evicted_after(from, self.last_served))
+    pub fn has_missed_events(&self, marks: &Marks) -> bool {
+        self.from.is_some_and(|from| {
+            marks.eviction_count() != self.evictions && marks.has_evicted_needed_event(from, self.last_served)
+        })
     }
 }
 
@@ -126,42 +128,47 @@ impl CatchUpCursor {
     }
 
     /// Returns whether an arrival ahead of the cursor was evicted since the last page.
-    fn is_overtaken(&self, marks: &Marks) -> bool {
-        self.evictions != Some(marks.evictions()) && marks.evicted_arrival() > self.after
+    fn has_missed_events(&self, marks: &Marks) -> bool {
+        self.evictions != Some(marks.eviction_count()) && marks.evicted_arrival() > self.after
     }
 
     /// Returns the position to report if the eviction of the whole session caused a gap ahead of the cursor.
     #[must_use]
-    pub fn overtaken(&self, marks: &Marks) -> Option<Position> {
-        self.is_overtaken(marks).then(|| marks.earliest_to_come().unwrap_or(LOWEST))
+    pub fn gap_position(&self, marks: &Marks) -> Option<Position> {
+        self.has_missed_events(marks).then(|| marks.next_expected_position().unwrap_or(LOWEST))
     }
 }
 
 impl SessionBuffer {
     /// Returns the position to report if an event ahead of the cursor was evicted since the last page.
     #[must_use]
-    pub fn overtaken(&self, cursor: &ReplayCursor) -> Option<Position> {
-        if cursor.is_overtaken(&self.marks) { self.earliest() } else { None }
+    pub fn replay_gap_position(&self, cursor: &ReplayCursor) -> Option<Position> {
+        if cursor.has_missed_events(&self.marks) { self.earliest() } else { None }
     }
 
     /// Returns the position to report if an arrival ahead of the cursor was evicted since the last page. It is `0:0` if
     /// the session never had a sequenced event.
     #[must_use]
-    pub fn catch_up_overtaken(&self, cursor: &CatchUpCursor) -> Option<Position> {
-        cursor.is_overtaken(&self.marks).then(|| self.earliest().unwrap_or(LOWEST))
+    pub fn catch_up_gap_position(&self, cursor: &CatchUpCursor) -> Option<Position> {
+        cursor.has_missed_events(&self.marks).then(|| self.earliest().unwrap_or(LOWEST))
     }
 
     /// Visits events in `order` until `visit` returns false. Returns true if the scan reached the end.
-    pub(crate) fn scan(&self, pool: &SegmentPool, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool {
+    pub(crate) fn scan(
+        &self,
+        pool: &SegmentPool,
+        order: ScanOrder,
+        visit: &mut dyn FnMut(StoredEvent<'_>) -> bool,
+    ) -> bool {
         let mut scratch = Vec::new();
         let mut visit_as = |arrival, entry: &Entry| {
-            visit(Stored::new(entry, arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
+            visit(StoredEvent::new(entry, arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
         };
         let visit = |entry: &Entry| visit_as(entry.arrival, entry);
         match order {
-            ScanOrder::ArrivedAfter(after) => self.table.first_arrived(after, u64::MAX).all(visit),
+            ScanOrder::ArrivedAfter(after) => self.table.entries_arrived_between(after, u64::MAX).all(visit),
             ScanOrder::ArrivedBetween { after, until, with_duplicates } => {
-                let arrivals = self.table.arrived(after).take_while(|(number, _)| *number <= until);
+                let arrivals = self.table.arrivals_after(after).take_while(|(number, _)| *number <= until);
                 let mut wanted = arrivals.filter(|(number, entry)| with_duplicates || *number == entry.arrival);
                 wanted.all(|(number, entry)| visit_as(number, entry))
             }
@@ -179,9 +186,9 @@ impl SessionBuffer {
         arrived_until: u64,
         bytes_max: usize,
         scratch: &mut Vec<u8>,
-        visit: &mut dyn FnMut(Stored<'_>),
+        visit: &mut dyn FnMut(StoredEvent<'_>),
     ) -> PageEnd<C> {
-        let mut serving = Serving { log: &self.log, pool, scratch, visit, left: bytes_max, is_empty: true };
+        let mut serving = PageInProgress { log: &self.log, pool, scratch, visit, left: bytes_max, is_empty: true };
         cursor.serve(self, arrived_until, &mut serving)
     }
 }
@@ -189,13 +196,13 @@ impl SessionBuffer {
 /// A cursor that defines the order in which a session is read.
 pub trait PageCursor: Copy {
     /// Serves events until none is left or the page is full.
-    fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut Serving<'_>) -> PageEnd<Self>;
+    fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut PageInProgress<'_>) -> PageEnd<Self>;
 }
 
 /// Reads in position order.
 impl PageCursor for ReplayCursor {
-    fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut Serving<'_>) -> PageEnd<Self> {
-        let mut next = Self { evictions: buffer.marks.evictions(), ..self };
+    fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut PageInProgress<'_>) -> PageEnd<Self> {
+        let mut next = Self { evictions: buffer.marks.eviction_count(), ..self };
         let is_before = |key: Key| match self.last_served {
             Some(last_served) => key <= last_served,
             None => self.from.is_some_and(|from| key.placement < Some(from)),
@@ -207,7 +214,7 @@ impl PageCursor for ReplayCursor {
                 passed += 1;
                 continue;
             }
-            if !serving.serve(entry, entry.arrival) {
+            if !serving.visit_if_fits(entry, entry.arrival) {
                 return PageEnd { next, finished: false, passed };
             }
             next.last_served = Some(entry.key());
@@ -218,10 +225,12 @@ impl PageCursor for ReplayCursor {
 
 /// Reads in arrival order, serving an event again for its latest duplicate. Finishes at `arrived_until`.
 impl PageCursor for CatchUpCursor {
-    fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut Serving<'_>) -> PageEnd<Self> {
-        let mut next = Self { evictions: Some(buffer.marks.evictions()), ..self };
-        for (number, entry) in buffer.table.arrived(self.after).take_while(|&(number, _)| number <= arrived_until) {
-            if !serving.serve(entry, number) {
+    fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut PageInProgress<'_>) -> PageEnd<Self> {
+        let mut next = Self { evictions: Some(buffer.marks.eviction_count()), ..self };
+        for (number, entry) in
+            buffer.table.arrivals_after(self.after).take_while(|&(number, _)| number <= arrived_until)
+        {
+            if !serving.visit_if_fits(entry, number) {
                 return PageEnd { next, finished: false, passed: 0 };
             }
             next.after = number;
@@ -233,18 +242,18 @@ impl PageCursor for CatchUpCursor {
 
 /// A page in progress: its remaining byte budget and its visitor.
 #[expect(missing_debug_implementations, reason = "it lends a closure")]
-pub struct Serving<'a> {
+pub struct PageInProgress<'a> {
     log: &'a RecordLog,
     pool: &'a SegmentPool,
     scratch: &'a mut Vec<u8>,
-    visit: &'a mut dyn FnMut(Stored<'_>),
+    visit: &'a mut dyn FnMut(StoredEvent<'_>),
     left: usize,
     is_empty: bool,
 }
 
-impl Serving<'_> {
+impl PageInProgress<'_> {
     /// Visits an entry, or returns false if it does not fit. The first entry always fits, so that paging advances.
-    fn serve(&mut self, entry: &Entry, arrival: u64) -> bool {
+    fn visit_if_fits(&mut self, entry: &Entry, arrival: u64) -> bool {
         let len = entry.len as usize;
         if len > self.left && !self.is_empty {
             return false;
@@ -252,7 +261,7 @@ impl Serving<'_> {
         self.left = self.left.saturating_sub(len);
         self.is_empty = false;
         let raw = self.log.read(self.pool, &entry.body, len, self.scratch);
-        (self.visit)(Stored::new(entry, arrival, raw));
+        (self.visit)(StoredEvent::new(entry, arrival, raw));
         true
     }
 }

@@ -15,8 +15,8 @@
 //!
 //! Segment descriptors (at most 24 bytes each) are not charged to the pool.
 
-use super::entry::{Body, Entry, RecordLocation};
-use crate::base::segment_pool::{CHUNK_BYTES, NoRoom, Segment, SegmentClass, SegmentPool};
+use super::entry::{BodyLocation, Entry, RecordLocation};
+use crate::base::segment_pool::{CHUNK_BYTES, PoolFull, Segment, SegmentClass, SegmentPool};
 
 /// Entry id and length, little-endian.
 const HEADER_BYTES: usize = 8;
@@ -69,9 +69,9 @@ impl RecordLog {
         entries: &mut [Entry],
         id: u32,
         raw: &[u8],
-    ) -> Result<Body, NoRoom> {
+    ) -> Result<BodyLocation, PoolFull> {
         if raw.len() > WHOLE_BYTES_MAX {
-            return self.append_spread(pool, raw).map(Body::Spread);
+            return self.append_multi_segment(pool, raw).map(BodyLocation::Spread);
         }
         let need = HEADER_BYTES + raw.len();
         let index = match self.tail {
@@ -79,7 +79,7 @@ impl RecordLog {
             _ => self.open_tail(pool, entries, need)?,
         };
         let Some(tail) = self.segments[index as usize].as_mut() else {
-            return Err(NoRoom);
+            return Err(PoolFull);
         };
         let at = tail.used as usize;
         let record = &mut pool.bytes_mut(&tail.segment)[at..at + need];
@@ -90,14 +90,14 @@ impl RecordLog {
         tail.used += need as u32;
         tail.live += need as u32;
         self.live += need;
-        Ok(Body::Whole(RecordLocation { segment: index, at: at as u16 }))
+        Ok(BodyLocation::Whole(RecordLocation { segment: index, at: at as u16 }))
     }
 
     /// Removes a record of `len` bytes and compacts if needed. Its entry must already be [`Entry::VACANT`].
-    pub(super) fn remove(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], body: Body, len: usize) {
+    pub(super) fn remove(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], body: BodyLocation, len: usize) {
         match body {
-            Body::Spread(segments) => self.free_spread(pool, segments.into_vec()),
-            Body::Whole(place) => {
+            BodyLocation::Spread(segments) => self.free_multi_segment(pool, segments.into_vec()),
+            BodyLocation::Whole(place) => {
                 let need = HEADER_BYTES + len;
                 self.live -= need;
                 if let Some(Some(segment)) = self.segments.get_mut(place.segment as usize) {
@@ -118,19 +118,19 @@ impl RecordLog {
     pub(super) fn read<'a>(
         &self,
         pool: &'a SegmentPool,
-        body: &Body,
+        body: &BodyLocation,
         len: usize,
         scratch: &'a mut Vec<u8>,
     ) -> &'a [u8] {
         match body {
-            Body::Whole(place) => match &self.segments[place.segment as usize] {
+            BodyLocation::Whole(place) => match &self.segments[place.segment as usize] {
                 Some(segment) => {
                     let start = usize::from(place.at) + HEADER_BYTES;
                     &pool.bytes(&segment.segment)[start..start + len]
                 }
                 None => &[],
             },
-            Body::Spread(segments) => {
+            BodyLocation::Spread(segments) => {
                 scratch.clear();
                 scratch.reserve_exact(len);
                 for segment in segments {
@@ -143,9 +143,9 @@ impl RecordLog {
     }
 
     /// Frees a record's dedicated segments, if any. Call it for every record before [`RecordLog::clear`].
-    pub(super) fn free_if_spread(&mut self, pool: &mut SegmentPool, body: Body) {
-        if let Body::Spread(segments) = body {
-            self.free_spread(pool, segments.into_vec());
+    pub(super) fn free_if_multi_segment(&mut self, pool: &mut SegmentPool, body: BodyLocation) {
+        if let BodyLocation::Spread(segments) = body {
+            self.free_multi_segment(pool, segments.into_vec());
         }
     }
 
@@ -169,9 +169,9 @@ impl RecordLog {
     }
 
     /// Starts a tail with space for `need` bytes: a new segment or, failing that, a compacted one.
-    fn open_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], need: usize) -> Result<u32, NoRoom> {
-        let least = SegmentClass::smallest_for(need).ok_or(NoRoom)?;
-        let mut class = Some(least.max(self.growth_class()));
+    fn open_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], need: usize) -> Result<u32, PoolFull> {
+        let least = SegmentClass::smallest_for(need).ok_or(PoolFull)?;
+        let mut class = Some(least.max(self.next_segment_class()));
         // A nearly full pool may still have a smaller segment.
         while let Some(wanted) = class.filter(|&class| class >= least) {
             if let Ok(segment) = pool.take(wanted) {
@@ -181,11 +181,11 @@ impl RecordLog {
             }
             class = wanted.smaller();
         }
-        let victim = self.closed().max_by_key(|(_, segment)| segment.dead_bytes());
+        let victim = self.closed_segments().max_by_key(|(_, segment)| segment.dead_bytes());
         // Compacting a whole segment every few records would cost too much, so require 16 KiB of dead bytes.
         let worth = |segment: &LogSegment| segment.dead_bytes() >= need.max(CHUNK_BYTES / 4);
         let Some((victim, _)) = victim.filter(|(_, segment)| worth(segment)) else {
-            return Err(NoRoom);
+            return Err(PoolFull);
         };
         self.compact_in_place(pool, entries, victim);
         self.set_tail(pool, victim);
@@ -193,7 +193,7 @@ impl RecordLog {
     }
 
     /// Returns the size of the next segment: the smallest above a quarter of `held`, up to 64 KiB.
-    fn growth_class(&self) -> SegmentClass {
+    fn next_segment_class(&self) -> SegmentClass {
         let fits = |class: &SegmentClass| self.held < 4 * class.bytes();
         SegmentClass::ALL.into_iter().find(fits).unwrap_or(SegmentClass::Kib64)
     }
@@ -234,7 +234,7 @@ impl RecordLog {
     /// place, it becomes a tail that can take any such segment of its size or smaller. At most four consecutive steps
     /// therefore free no segment.
     fn compact(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> bool {
-        let Some(victim) = self.sparsest() else {
+        let Some(victim) = self.sparsest_segment() else {
             return false;
         };
         let Some(segment) = self.segments[victim as usize].as_ref() else {
@@ -255,13 +255,13 @@ impl RecordLog {
     }
 
     /// Returns the closed segment with the smallest share of live bytes.
-    fn sparsest(&self) -> Option<u32> {
+    fn sparsest_segment(&self) -> Option<u32> {
         let share = |segment: &LogSegment| segment.live as usize * (CHUNK_BYTES / segment.segment.bytes());
-        self.closed().min_by_key(|(_, segment)| share(segment)).map(|(index, _)| index)
+        self.closed_segments().min_by_key(|(_, segment)| share(segment)).map(|(index, _)| index)
     }
 
     /// Returns all segments but the tail.
-    fn closed(&self) -> impl Iterator<Item = (u32, &LogSegment)> {
+    fn closed_segments(&self) -> impl Iterator<Item = (u32, &LogSegment)> {
         let closed = (0u32..).zip(&self.segments).filter(|&(index, _)| self.tail != Some(index));
         closed.filter_map(|(index, segment)| Some((index, segment.as_ref()?)))
     }
@@ -274,7 +274,7 @@ impl RecordLog {
         if let Some(to) = self.segments[tail as usize].as_mut() {
             for (at, need) in live_records(pool, &source, entries, from) {
                 pool.copy(&source.segment, at, &to.segment, to.used as usize, need);
-                relocate(pool, &to.segment, to.used, entries, tail);
+                update_record_location(pool, &to.segment, to.used, entries, tail);
                 to.used += need as u32;
                 to.live += need as u32;
             }
@@ -291,20 +291,20 @@ impl RecordLog {
         let mut used = 0;
         for (at, need) in live_records(pool, segment, entries, index) {
             pool.copy(&segment.segment, at, &segment.segment, used as usize, need);
-            relocate(pool, &segment.segment, used, entries, index);
+            update_record_location(pool, &segment.segment, used, entries, index);
             used += need as u32;
         }
         debug_assert_eq!(used, segment.live, "a segment's count of live bytes does not match its records");
         segment.used = used;
     }
 
-    fn append_spread(&mut self, pool: &mut SegmentPool, raw: &[u8]) -> Result<Box<[Segment]>, NoRoom> {
+    fn append_multi_segment(&mut self, pool: &mut SegmentPool, raw: &[u8]) -> Result<Box<[Segment]>, PoolFull> {
         let mut segments = Vec::with_capacity(raw.len() / CHUNK_BYTES + 9);
         let mut rest = raw;
         while !rest.is_empty() {
-            let Ok(segment) = pool.take(piece_class(rest.len())) else {
+            let Ok(segment) = pool.take(segment_class_for_remainder(rest.len())) else {
                 segments.into_iter().for_each(|segment| pool.put(segment));
-                return Err(NoRoom);
+                return Err(PoolFull);
             };
             let (piece, remaining) = rest.split_at(rest.len().min(segment.bytes()));
             pool.bytes_mut(&segment)[..piece.len()].copy_from_slice(piece);
@@ -315,7 +315,7 @@ impl RecordLog {
         Ok(segments.into_boxed_slice())
     }
 
-    fn free_spread(&mut self, pool: &mut SegmentPool, segments: Vec<Segment>) {
+    fn free_multi_segment(&mut self, pool: &mut SegmentPool, segments: Vec<Segment>) {
         for segment in segments {
             self.spread -= segment.bytes();
             pool.put(segment);
@@ -323,12 +323,12 @@ impl RecordLog {
     }
 
     #[cfg(test)]
-    pub(super) fn check_invariants<'a>(&self, bodies: impl Iterator<Item = (&'a Body, usize)>) {
+    pub(super) fn check_invariants<'a>(&self, bodies: impl Iterator<Item = (&'a BodyLocation, usize)>) {
         let (mut live, mut spread) = (0, 0);
         for (body, len) in bodies {
             match body {
-                Body::Whole(_) => live += HEADER_BYTES + len,
-                Body::Spread(segments) => {
+                BodyLocation::Whole(_) => live += HEADER_BYTES + len,
+                BodyLocation::Spread(segments) => {
                     let held = segments.iter().map(Segment::bytes).sum::<usize>();
                     assert!(held >= len && held < len * 4 / 3 + 1024, "{len} bytes spread over {held}");
                     spread += held;
@@ -354,7 +354,7 @@ impl RecordLog {
 
 /// Returns the segment size for the last `left` bytes of a spread record: the smallest that fits if it wastes less than
 /// a quarter, or else the next smaller one.
-fn piece_class(left: usize) -> SegmentClass {
+fn segment_class_for_remainder(left: usize) -> SegmentClass {
     match SegmentClass::smallest_for(left) {
         None => SegmentClass::Kib64,
         Some(class) if left * 4 > class.bytes() * 3 => class,
@@ -369,9 +369,10 @@ fn live_records(pool: &SegmentPool, segment: &LogSegment, entries: &[Entry], ind
     let mut records = Vec::new();
     let mut at = 0;
     while at < segment.used as usize {
-        let (id, len) = header(bytes, at);
+        let (id, len) = read_record_header(bytes, at);
         let place = RecordLocation { segment: index, at: at as u16 };
-        if entries.get(id as usize).is_some_and(|entry| matches!(entry.body, Body::Whole(own) if own == place)) {
+        if entries.get(id as usize).is_some_and(|entry| matches!(entry.body, BodyLocation::Whole(own) if own == place))
+        {
             records.push((at, HEADER_BYTES + len));
         }
         at += HEADER_BYTES + len;
@@ -380,14 +381,14 @@ fn live_records(pool: &SegmentPool, segment: &LogSegment, entries: &[Entry], ind
 }
 
 /// Points the entry of the record at offset `at` to that location.
-fn relocate(pool: &SegmentPool, segment: &Segment, at: u32, entries: &mut [Entry], index: u32) {
-    let (id, _) = header(pool.bytes(segment), at as usize);
+fn update_record_location(pool: &SegmentPool, segment: &Segment, at: u32, entries: &mut [Entry], index: u32) {
+    let (id, _) = read_record_header(pool.bytes(segment), at as usize);
     if let Some(entry) = entries.get_mut(id as usize) {
-        entry.body = Body::Whole(RecordLocation { segment: index, at: at as u16 });
+        entry.body = BodyLocation::Whole(RecordLocation { segment: index, at: at as u16 });
     }
 }
 
-fn header(bytes: &[u8], at: usize) -> (u32, usize) {
+fn read_record_header(bytes: &[u8], at: usize) -> (u32, usize) {
     let number = |at: usize| bytes[at..].first_chunk().map_or(0, |number| u32::from_le_bytes(*number));
     (number(at), number(at + 4) as usize)
 }
@@ -397,11 +398,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_of_a_spread_record_waste_little() {
+    fn multi_segment_record_wastes_little_space() {
         for len in (WHOLE_BYTES_MAX..200_000).step_by(97) {
             let (mut left, mut held) = (len, 0);
             while left > 0 {
-                let class = piece_class(left);
+                let class = segment_class_for_remainder(left);
                 held += class.bytes();
                 left = left.saturating_sub(class.bytes());
             }

@@ -7,9 +7,9 @@
 //! A prompt or label is replaced once per object, and repeats are removed. Otherwise a megabyte of tiny labels next to
 //! a one-megabyte `id` would expand without a practical limit.
 
-use super::annotations::{AnnotatedField, Below, fields};
-use super::payload::{FieldVerdict, name, prompt, scalar_text, verdict};
-use super::splice::{Container, PartSpan, SplicePart, copy};
+use super::annotations::{AnnotatedField, FieldRewrite, sensitive_fields};
+use super::payload::{FieldVerdict, decide_member, scalar_text, unescape_name, write_prompt_replacement};
+use super::splice::{Container, PartSpan, SplicePart, copy_range};
 use crate::relay::event::{Capture, Event, survives_lowering};
 use crate::wire::json::{self, Kind, ValueWalk};
 
@@ -48,7 +48,7 @@ enum FieldRule {
     /// Rescans the parent object, without output, for the last `kind` or `id`, from which the new value of `part` is
     /// built.
     Seek {
-        wanted: Below,
+        wanted: FieldRewrite,
         found: Option<usize>,
         part: PartSpan,
     },
@@ -74,14 +74,14 @@ enum ValueAction {
 enum PartAction {
     Walk(ValueAction),
     Inside(FieldRule),
-    Seek(Below),
+    Seek(FieldRewrite),
 }
 
 impl Lowering {
     /// Starts rewriting `event` to `level`.
     #[must_use]
     pub fn begin(event: &Event<'_>, level: Capture, out: &mut Vec<u8>) -> Self {
-        let fields = if level == Capture::None { None } else { fields(event.kind()) };
+        let fields = if level == Capture::None { None } else { sensitive_fields(event.kind()) };
         let container = Container::open(event.raw_text(), 0, out);
         let envelope = OpenContainer { container, rule: FieldRule::Envelope, has_written: false };
         Self { level, fields, stack: vec![envelope], walking: None }
@@ -106,16 +106,16 @@ impl Lowering {
     fn walk_value(&mut self, text: &str, budget: &mut usize, out: &mut Vec<u8>) {
         let (Some(walking), Some(level)) = (&mut self.walking, self.stack.last_mut()) else { return };
         let before = walking.walk.at();
-        let ended = walking.walk.go_on(text.as_bytes(), *budget) || walking.walk.at() >= text.len();
+        let ended = walking.walk.advance(text.as_bytes(), *budget) || walking.walk.at() >= text.len();
         let end = walking.walk.at();
         *budget = budget.saturating_sub(end - before);
         if let ValueAction::Keep(copied) = &mut walking.action {
-            copy(text, std::mem::replace(copied, end), end, out);
+            copy_range(text, std::mem::replace(copied, end), end, out);
         }
         if ended {
             let separator = level.container.advance_past(text, end);
             if !matches!(walking.action, ValueAction::Skip) {
-                copy(text, end, separator, out);
+                copy_range(text, end, separator, out);
             }
             self.walking = None;
         }
@@ -124,7 +124,7 @@ impl Lowering {
     fn next_part(&mut self, event: &Event<'_>, out: &mut Vec<u8>) {
         let text = event.raw_text();
         let Some(level) = self.stack.last_mut() else { return };
-        let Some(part) = level.container.next_part(text) else { return self.close(event, out) };
+        let Some(part) = level.container.next_part(text) else { return self.close_container(event, out) };
         match Self::action_for(event, self.level, self.fields, level, &part) {
             PartAction::Walk(action) => {
                 match action {
@@ -134,7 +134,7 @@ impl Lowering {
                     // Only the envelope's `capture` gets here. Prompts and labels use `Seek`.
                     ValueAction::Replaced => {
                         let out = level.container.begin_part(out);
-                        copy(text, part.span.from, part.span.value, out);
+                        copy_range(text, part.span.from, part.span.value, out);
                         super::write_level(self.level, out);
                     }
                     ValueAction::Skip => {}
@@ -143,7 +143,7 @@ impl Lowering {
             }
             PartAction::Inside(rule) => {
                 let out = level.container.begin_part(out);
-                copy(text, part.span.from, part.span.value, out);
+                copy_range(text, part.span.from, part.span.value, out);
                 let container = Container::open(text, part.span.value, out);
                 self.stack.push(OpenContainer { container, rule, has_written: false });
             }
@@ -168,7 +168,7 @@ impl Lowering {
         let skip = PartAction::Walk(ValueAction::Skip);
         let is_value = matches!(part.kind, Kind::Number | Kind::True | Kind::False);
         match &mut level.rule {
-            FieldRule::Envelope => match (&*name(part.name), fields) {
+            FieldRule::Envelope => match (&*unescape_name(part.name), fields) {
                 (name, _) if !survives_lowering(event, name) => skip,
                 ("data", None) => skip,
                 ("data", Some(_)) => PartAction::Inside(FieldRule::Object("")),
@@ -188,13 +188,13 @@ impl Lowering {
                 }
             }
             FieldRule::Seek { wanted, found, .. } => {
-                if name(part.name) == source_member(*wanted) {
+                if unescape_name(part.name) == replacement_source_member(*wanted) {
                     *found = Some(part.span.value);
                 }
                 skip
             }
             FieldRule::Object(at) => {
-                let verdict = verdict(fields.unwrap_or_default(), lowered, at, &name(part.name));
+                let verdict = decide_member(fields.unwrap_or_default(), lowered, at, &unescape_name(part.name));
                 Self::action_for_verdict(verdict, part, level.has_written)
             }
         }
@@ -206,19 +206,21 @@ impl Lowering {
             (FieldVerdict::Keep, _) | (FieldVerdict::Entry, Kind::Number | Kind::True | Kind::False) => keep,
             (FieldVerdict::Object(at), Kind::Object) => PartAction::Inside(FieldRule::Object(at)),
             (FieldVerdict::Array(at), Kind::Array) => PartAction::Inside(FieldRule::Array(at)),
-            (FieldVerdict::Lower(Below::Values), Kind::Object) => PartAction::Inside(FieldRule::Values),
-            (FieldVerdict::Lower(Below::Prompt), Kind::String) if !has_written => PartAction::Seek(Below::Prompt),
-            (FieldVerdict::Lower(Below::Label), _) if !has_written => PartAction::Seek(Below::Label),
+            (FieldVerdict::Lower(FieldRewrite::Values), Kind::Object) => PartAction::Inside(FieldRule::Values),
+            (FieldVerdict::Lower(FieldRewrite::Prompt), Kind::String) if !has_written => {
+                PartAction::Seek(FieldRewrite::Prompt)
+            }
+            (FieldVerdict::Lower(FieldRewrite::Label), _) if !has_written => PartAction::Seek(FieldRewrite::Label),
             _ => PartAction::Walk(ValueAction::Skip),
         }
     }
 
     /// Finishes the innermost container.
-    fn close(&mut self, event: &Event<'_>, out: &mut Vec<u8>) {
+    fn close_container(&mut self, event: &Event<'_>, out: &mut Vec<u8>) {
         let text = event.raw_text();
         let Some(mut level) = self.stack.pop() else { return };
         match level.rule {
-            FieldRule::Seek { wanted, found, part } => self.replace(event, wanted, found, part, out),
+            FieldRule::Seek { wanted, found, part } => self.write_replacement(event, wanted, found, part, out),
             FieldRule::Envelope => {
                 if !level.has_written {
                     let out = level.container.begin_part(out);
@@ -231,20 +233,27 @@ impl Lowering {
                 let end = level.container.close(text, out);
                 if let Some(parent) = self.stack.last_mut() {
                     let separator = parent.container.advance_past(text, end);
-                    copy(text, end, separator, out);
+                    copy_range(text, end, separator, out);
                 }
             }
         }
     }
 
     /// Writes the replacement of a prompt or label. A label without a scalar `id` is removed.
-    fn replace(&mut self, event: &Event<'_>, wanted: Below, found: Option<usize>, part: PartSpan, out: &mut Vec<u8>) {
+    fn write_replacement(
+        &mut self,
+        event: &Event<'_>,
+        wanted: FieldRewrite,
+        found: Option<usize>,
+        part: PartSpan,
+        out: &mut Vec<u8>,
+    ) {
         let text = event.raw_text();
         let Some(level) = self.stack.last_mut() else { return };
         let value = found.and_then(|start| json::value_at(text, start));
         let mut written = Vec::new();
-        if wanted == Below::Prompt {
-            prompt(event, value, &mut written);
+        if wanted == FieldRewrite::Prompt {
+            write_prompt_replacement(event, value, &mut written);
         } else if let Some(id) = value.and_then(scalar_text) {
             written.push(b'"');
             written.extend_from_slice(id.as_bytes());
@@ -254,7 +263,7 @@ impl Lowering {
             ValueAction::Skip
         } else {
             let out = level.container.begin_part(out);
-            copy(text, part.from, part.value, out);
+            copy_range(text, part.from, part.value, out);
             out.extend_from_slice(&written);
             ValueAction::Replaced
         };
@@ -263,6 +272,6 @@ impl Lowering {
 }
 
 /// Returns the name of the sibling member from which a replacement is built.
-fn source_member(below: Below) -> &'static str {
-    if below == Below::Prompt { "kind" } else { "id" }
+fn replacement_source_member(below: FieldRewrite) -> &'static str {
+    if below == FieldRewrite::Prompt { "kind" } else { "id" }
 }

@@ -13,10 +13,11 @@ mod lowering;
 mod payload;
 mod splice;
 
-pub use annotations::{AnnotatedField, Below, fields, registered_types};
+pub use annotations::{AnnotatedField, FieldRewrite, registered_types, sensitive_fields};
 pub use lowering::Lowering;
 
 use super::event::{Capture, Event};
+pub use crate::relay::compat::capture::*;
 use crate::wire::json;
 
 /// The result of [`lower`].

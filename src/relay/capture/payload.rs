@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use super::annotations::{AnnotatedField, Below};
+use super::annotations::{AnnotatedField, FieldRewrite};
 use crate::relay::event::{Attribute, Capture, Event, survives_lowering};
 use crate::wire::json::{self, Kind, Value};
 
@@ -17,8 +17,8 @@ pub(super) enum FieldVerdict {
     Keep,
     Remove,
     /// The member is a field that is replaced or filtered.
-    Lower(Below),
-    /// The member is a dotted child of a `Below::Values` field: kept only if it is a number or boolean.
+    Lower(FieldRewrite),
+    /// The member is a dotted child of a `FieldRewrite::Values` field: kept only if it is a number or boolean.
     Entry,
     /// The member leads to annotated fields and is removed unless it is an object. Holds its members' path prefix.
     Object(&'static str),
@@ -28,7 +28,7 @@ pub(super) enum FieldVerdict {
 }
 
 /// Decides what to do with the member `name` under the path prefix `at`.
-pub(super) fn verdict(fields: &[AnnotatedField], level: Capture, at: &str, name: &str) -> FieldVerdict {
+pub(super) fn decide_member(fields: &[AnnotatedField], level: Capture, at: &str, name: &str) -> FieldVerdict {
     for field in fields.iter().filter(|field| field.minimum > level) {
         let Some(rest) = field.path.strip_prefix(at) else { continue };
         // Fast path: nearly every member of a large payload differs in its first byte.
@@ -37,7 +37,7 @@ pub(super) fn verdict(fields: &[AnnotatedField], level: Capture, at: &str, name:
         }
         if let Some(inside) = rest.strip_prefix(name) {
             if inside.is_empty() {
-                return lowered(field.below, rest);
+                return rewrite_verdict(field.below, rest);
             }
             if let Some(at) = inside.strip_prefix("[].").and_then(|deeper| field.path.strip_suffix(deeper)) {
                 return FieldVerdict::Array(at);
@@ -47,7 +47,7 @@ pub(super) fn verdict(fields: &[AnnotatedField], level: Capture, at: &str, name:
             }
         } else if let Some(beneath) = name.strip_prefix(rest) {
             match field.below {
-                Below::Values if beneath.starts_with('.') => return FieldVerdict::Entry,
+                FieldRewrite::Values if beneath.starts_with('.') => return FieldVerdict::Entry,
                 _ if beneath.starts_with(['.', '[']) => return FieldVerdict::Remove,
                 _ => {}
             }
@@ -57,7 +57,7 @@ pub(super) fn verdict(fields: &[AnnotatedField], level: Capture, at: &str, name:
 }
 
 /// Writes the sentence that replaces a prompt. A `kind` that is not a valid string counts as missing.
-pub(super) fn prompt(event: &Event<'_>, kind: Option<Value<'_>>, out: &mut Vec<u8>) {
+pub(super) fn write_prompt_replacement(event: &Event<'_>, kind: Option<Value<'_>>, out: &mut Vec<u8>) {
     let kind = kind.and_then(|kind| json::unescape(kind.raw_string()?).ok());
     let kind = kind.as_deref().unwrap_or("attention");
     let subject = event.attribute(Attribute::Subject).filter(|_| survives_lowering(event, "subject"));
@@ -67,10 +67,10 @@ pub(super) fn prompt(event: &Event<'_>, kind: Option<Value<'_>>, out: &mut Vec<u
 
 /// Returns the verdict for a member whose name `rest` completes a field's path. A label with a flattened name, such as
 /// `options[].label`, has no sibling `id` and is removed.
-fn lowered(below: Below, rest: &str) -> FieldVerdict {
+fn rewrite_verdict(below: FieldRewrite, rest: &str) -> FieldVerdict {
     match below {
-        Below::Removed => FieldVerdict::Remove,
-        Below::Label if rest.contains(['.', '[']) => FieldVerdict::Remove,
+        FieldRewrite::Removed => FieldVerdict::Remove,
+        FieldRewrite::Label if rest.contains(['.', '[']) => FieldVerdict::Remove,
         below => FieldVerdict::Lower(below),
     }
 }
@@ -86,7 +86,7 @@ pub(super) fn scalar_text(value: Value<'_>) -> Option<&str> {
 
 /// Unescapes a member name, truncating it at a lone surrogate. Payloads may contain one, but paths do not, so the
 /// prefix is enough for matching.
-pub(super) fn name(raw: &str) -> Cow<'_, str> {
+pub(super) fn unescape_name(raw: &str) -> Cow<'_, str> {
     json::unescape(raw).unwrap_or_else(|_| {
         let mut text = String::new();
         if json::unescape_into(raw, &mut text).is_err() {

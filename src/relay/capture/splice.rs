@@ -37,14 +37,14 @@ pub(super) struct Container {
 
 impl Container {
     /// Starts scanning the container at `start`. `text` must be valid JSON.
-    fn at(text: &str, start: usize) -> Self {
+    fn scan_from(text: &str, start: usize) -> Self {
         let is_object = text.as_bytes().get(start) == Some(&b'{');
         Self { start, at: start + 1, is_object, empty: true }
     }
 
     /// Starts scanning the container at `start`, and writes its opening bracket.
     pub(super) fn open(text: &str, start: usize, out: &mut Vec<u8>) -> Self {
-        let container = Self::at(text, start);
+        let container = Self::scan_from(text, start);
         out.push(if container.is_object { b'{' } else { b'[' });
         container
     }
@@ -70,7 +70,7 @@ impl Container {
             let colon = json::skip_white_space(bytes, name_end);
             at = json::skip_white_space(bytes, colon + 1);
         }
-        Some(SplicePart { name, kind: Kind::of(*bytes.get(at)?)?, span: PartSpan { from, value: at } })
+        Some(SplicePart { name, kind: Kind::from_first_byte(*bytes.get(at)?)?, span: PartSpan { from, value: at } })
     }
 
     /// Advances past a value that ends at `end`. Returns the offset of the following comma or bracket.
@@ -102,6 +102,6 @@ impl Container {
     }
 }
 
-pub(super) fn copy(text: &str, from: usize, to: usize, out: &mut Vec<u8>) {
+pub(super) fn copy_range(text: &str, from: usize, to: usize, out: &mut Vec<u8>) {
     out.extend_from_slice(text.as_bytes().get(from..to).unwrap_or_default());
 }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::relay::event::testing::parsed;
+use crate::relay::event::testing::with_parsed_event;
 
 /// Returns an event with `members` after the required ones.
 fn event(kind: &str, members: &str) -> String {
@@ -15,12 +15,12 @@ fn event(kind: &str, members: &str) -> String {
 
 fn lower_text(text: &str, ceiling: Capture) -> (Lowered, String) {
     let mut out = Vec::new();
-    let lowered = parsed(text.as_bytes(), |event| lower(&event, ceiling, &mut out));
+    let lowered = with_parsed_event(text.as_bytes(), |event| lower(&event, ceiling, &mut out));
     (lowered, String::from_utf8(out).unwrap())
 }
 
 /// Returns `data` lowered from `full` to `metadata`, and checks that only `capture` changes elsewhere.
-fn data(kind: &str, data: &str) -> String {
+fn lower_data_to_metadata(kind: &str, data: &str) -> String {
     let members = |data: &str, level: &str| format!("\"subject\":\"sub\",\"data\":{data},\"capture\":\"{level}\"");
     let (lowered, text) = lower_text(&event(kind, &members(data, "full")), Capture::Metadata);
     assert_eq!(lowered, Lowered::Rewritten(Capture::Metadata));
@@ -76,10 +76,10 @@ fn ceiling_none_removes_data_and_rewrites_capture_in_place() {
 }
 
 #[test]
-fn output_is_appended() {
+fn lowering_appends_to_existing_output() {
     let mut out = b"before".to_vec();
     let text = event("run.started", "\"capture\":\"full\"");
-    parsed(text.as_bytes(), |event| lower(&event, Capture::Metadata, &mut out));
+    with_parsed_event(text.as_bytes(), |event| lower(&event, Capture::Metadata, &mut out));
     assert_eq!(out, format!("before{}", event("run.started", "\"capture\":\"metadata\"")).as_bytes());
 }
 
@@ -91,10 +91,10 @@ fn unregistered_type_loses_its_data_and_metadata_only_type_keeps_it() {
         assert_eq!(text, event(kind, "\"capture\":\"metadata\""));
     }
     assert_eq!(
-        data("tool.denied", r#"{ "a" : "b" , "n":1e400, "s":"\ud800" }"#),
+        lower_data_to_metadata("tool.denied", r#"{ "a" : "b" , "n":1e400, "s":"\ud800" }"#),
         r#"{ "a" : "b" , "n":1e400, "s":"\ud800" }"#
     );
-    assert_eq!(data("run.started", "{ }"), "{ }");
+    assert_eq!(lower_data_to_metadata("run.started", "{ }"), "{ }");
 }
 
 #[test]
@@ -145,12 +145,12 @@ fn annotated_fields_are_removed_and_other_bytes_kept() {
         ),
         ("attention.requested", r#"{"context":{"a":1},"context.a":2,"kind":"k"}"#, r#"{"kind":"k"}"#),
     ] {
-        assert_eq!(data(kind, before), after, "{kind} {before}");
+        assert_eq!(lower_data_to_metadata(kind, before), after, "{kind} {before}");
     }
 }
 
 #[test]
-fn a_prompt_becomes_a_sentence_of_attributes() {
+fn lowering_replaces_a_prompt_with_a_sentence_built_from_attributes() {
     for (before, after) in [
         (r#"{"prompt":"m","kind":"form"}"#, r#"{"prompt":"worker requests form: sub","kind":"form"}"#),
         (r#"{"prompt" : "m" }"#, r#"{"prompt" : "worker requests attention: sub" }"#),
@@ -164,7 +164,7 @@ fn a_prompt_becomes_a_sentence_of_attributes() {
         (r#"{"prompt":"m","prompt":"n","prompt.text":"m"}"#, r#"{"prompt":"worker requests attention: sub"}"#),
         (r#"{"options":[{"prompt":"p"}]}"#, r#"{"options":[{"prompt":"p"}]}"#),
     ] {
-        assert_eq!(data("attention.requested", before), after, "{before}");
+        assert_eq!(lower_data_to_metadata("attention.requested", before), after, "{before}");
     }
     let text = r#"{"aep":"0.1","id":"e","type":"attention.requested","time":"2026-01-01T00:00:00Z","source":"s","agent":"a\"\u00e9","session":"n","seq":1,"capture":"full","data":{"prompt":"m"}}"#;
     let (_, lowered) = lower_text(text, Capture::Redacted);
@@ -172,7 +172,7 @@ fn a_prompt_becomes_a_sentence_of_attributes() {
 }
 
 #[test]
-fn a_label_becomes_its_id() {
+fn lowering_replaces_a_label_with_its_id() {
     for (before, after) in [
         (r#"[{"id":"a","label":"m"},{"label":"m","id":"b"}]"#, r#"[{"id":"a","label":"a"},{"label":"b","id":"b"}]"#),
         (r#"[{"label":"m"},{"x":1}]"#, r#"[{},{"x":1}]"#),
@@ -188,10 +188,10 @@ fn a_label_becomes_its_id() {
     ] {
         for name in ["options", "fields"] {
             let list = |items: &str| format!("{{\"{name}\":{items}}}");
-            assert_eq!(data("attention.requested", &list(before)), list(after), "{before}");
+            assert_eq!(lower_data_to_metadata("attention.requested", &list(before)), list(after), "{before}");
         }
         let list = |items: &str| format!("{{\"fields\":[{{\"choices\":{items},\"id\":\"f\"}}]}}");
-        assert_eq!(data("attention.requested", &list(before)), list(after), "{before}");
+        assert_eq!(lower_data_to_metadata("attention.requested", &list(before)), list(after), "{before}");
     }
     for (before, after) in [
         (r#"{"options":"m","fields":{"label":"m"}}"#, "{}"),
@@ -199,7 +199,7 @@ fn a_label_becomes_its_id() {
         (r#"{"id":"x","options[].label":"m","label":"n"}"#, r#"{"id":"x","label":"n"}"#),
         (r#"{"fields":[{"id":"f","choices[].label":"m"}]}"#, r#"{"fields":[{"id":"f"}]}"#),
     ] {
-        assert_eq!(data("attention.requested", before), after, "{before}");
+        assert_eq!(lower_data_to_metadata("attention.requested", before), after, "{before}");
     }
 }
 
@@ -220,29 +220,29 @@ fn answer_values_keep_numbers_and_booleans() {
         (r#"{"answer":"m","via":"control"}"#, r#"{"via":"control"}"#),
         (r#"{"answer":{"values":{ }}}"#, r#"{"answer":{"values":{ }}}"#),
     ] {
-        assert_eq!(data("attention.answered", before), after, "{before}");
+        assert_eq!(lower_data_to_metadata("attention.answered", before), after, "{before}");
     }
     assert_eq!(
-        fields("control.attention.respond"),
-        fields("attention.answered"),
+        sensitive_fields("control.attention.respond"),
+        sensitive_fields("attention.answered"),
         "the command should keep the same fields as the event"
     );
 }
 
 #[test]
-fn repetition_cannot_multiply_an_id() {
+fn repeated_labels_or_prompts_do_not_blow_up_the_lowered_size() {
     let id = "i".repeat(100_000);
     let labels = r#""label":1,"#.repeat(10_000);
     let before = format!(r#"{{"options":[{{{labels}"id":"{id}"}}]}}"#);
     let prompts = r#""prompt":"","#.repeat(10_000);
     let kinds = format!(r#"{{{prompts}"kind":"{id}"}}"#);
     for before in [before, kinds] {
-        assert!(data("attention.requested", &before).len() < 2 * before.len());
+        assert!(lower_data_to_metadata("attention.requested", &before).len() < 2 * before.len());
     }
 }
 
 /// Generates payloads from annotated field names, with `SECRET` as every string.
-fn payloads(depth: u32) -> impl Strategy<Value = serde_json::Value> {
+fn arbitrary_payloads(depth: u32) -> impl Strategy<Value = serde_json::Value> {
     let leaf = prop_oneof![
         Just(json!("SECRET")),
         Just(json!(null)),
@@ -288,19 +288,19 @@ fn payloads(depth: u32) -> impl Strategy<Value = serde_json::Value> {
 }
 
 /// Returns whether `SECRET` occurs at or below an annotated path of `kind`, ignoring array nesting.
-fn leaks(kind: &str, value: &serde_json::Value, path: &str) -> bool {
+fn leaks_secret(kind: &str, value: &serde_json::Value, path: &str) -> bool {
     match value {
         serde_json::Value::String(text) => {
             text == "SECRET"
-                && fields(kind).unwrap().iter().any(|field| {
+                && sensitive_fields(kind).unwrap().iter().any(|field| {
                     let plain = field.path.replace("[]", "");
                     path == plain || path.strip_prefix(&plain).is_some_and(|beneath| beneath.starts_with('.'))
                 })
         }
-        serde_json::Value::Array(items) => items.iter().any(|item| leaks(kind, item, path)),
+        serde_json::Value::Array(items) => items.iter().any(|item| leaks_secret(kind, item, path)),
         serde_json::Value::Object(members) => members.iter().any(|(name, value)| {
             let name = name.replace("[]", "");
-            leaks(kind, value, &if path.is_empty() { name } else { format!("{path}.{name}") })
+            leaks_secret(kind, value, &if path.is_empty() { name } else { format!("{path}.{name}") })
         }),
         _ => false,
     }
@@ -309,7 +309,7 @@ fn leaks(kind: &str, value: &serde_json::Value, path: &str) -> bool {
 proptest! {
     #[test]
     fn lowered_events_are_valid_stable_and_leak_nothing(
-        payload in payloads(5).prop_filter("data is an object", serde_json::Value::is_object),
+        payload in arbitrary_payloads(5).prop_filter("data is an object", serde_json::Value::is_object),
         kind in prop::sample::select(vec![
             "attention.requested", "attention.answered", "tool.failed", "tool.completed", "resource.retrieval.returned",
             "resource.citation.recorded", "run.step.finished",
@@ -318,10 +318,10 @@ proptest! {
         let text = event(kind, &format!("\"capture\":\"full\",\"data\":{payload}"));
         let (lowered, once) = lower_text(&text, Capture::Redacted);
         prop_assert_eq!(lowered, Lowered::Rewritten(Capture::Metadata));
-        let level = parsed(once.as_bytes(), |event| event.capture());
+        let level = with_parsed_event(once.as_bytes(), |event| event.capture());
         prop_assert_eq!(level, Capture::Metadata);
         let value: serde_json::Value = serde_json::from_str(&once).unwrap();
-        prop_assert!(!leaks(kind, &value["data"], ""), "{}", once);
+        prop_assert!(!leaks_secret(kind, &value["data"], ""), "{}", once);
         prop_assert_eq!(&lower_text(&once, Capture::Metadata).0, &Lowered::Unchanged);
         // Lowering is idempotent, even if the result is relabelled `full`.
         let again = once.replacen("\"capture\":\"metadata\"", "\"capture\":\"full\"", 1);
@@ -351,7 +351,7 @@ fn incremental_lowering_equals_single_pass() {
             let (_, whole) = lower_text(text, ceiling);
             for slice in 1..60 {
                 let mut out = Vec::new();
-                let slices = parsed(text.as_bytes(), |event| {
+                let slices = with_parsed_event(text.as_bytes(), |event| {
                     let mut lowering = Lowering::begin(&event, ceiling, &mut out);
                     (1..).find(|_| lowering.walk(&event, &mut slice.clone(), &mut out)).unwrap()
                 });
@@ -373,6 +373,6 @@ fn removing_a_member_removes_only_it_and_its_comma() {
         (r#"{ "a" : 1 , "result" : 2 , "b" : [ 3 ,4] }"#, r#"{ "a" : 1 , "b" : [ 3 ,4] }"#),
         ("{ \t }", "{ \t }"),
     ] {
-        assert_eq!(data("tool.completed", before), after, "{before}");
+        assert_eq!(lower_data_to_metadata("tool.completed", before), after, "{before}");
     }
 }

@@ -20,28 +20,28 @@ pub fn fuzz_cursor(input: &[u8]) {
 
     let owners = Owners::with_keys(cursor.arrivals.len(), (1, 2));
     check_resume(&cursor, id, owners);
-    check_advance(&cursor, &CursorTimeline::of_process(id, owners), steps);
+    check_advance(&cursor, &CursorTimeline::for_process(id, owners), steps);
 }
 
 /// Resumes the cursor in a later process that has three cores.
 fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
-    let later = CursorTimeline::of_process(id ^ 2, Owners::with_keys(3, (3, 4)));
+    let later = CursorTimeline::for_process(id ^ 2, Owners::with_keys(3, (3, 4)));
     assert!(later.resolve(cursor).is_none(), "an unrelated relay accepted the cursor");
     let entry = cursor.arrivals[usize::from(owners.owner_of("s1").0)];
     let resume = |timeline: CursorTimeline| {
-        let CursorStart::After(cursor) = timeline.translated(&CursorStart::After(cursor.clone())) else {
+        let CursorStart::After(cursor) = timeline.translate_imported_cursor(&CursorStart::After(cursor.clone())) else {
             panic!("translation dropped the cursor");
         };
         let point = timeline.resolve(&cursor).expect("the timeline includes the cursor's process");
-        let (after, (lowest, highest)) = (point.after(CoreId(0), "s1"), point.range(CoreId(0)));
+        let (after, (lowest, highest)) = (point.last_read_arrival(CoreId(0), "s1"), point.last_read_range(CoreId(0)));
         assert!((lowest..=highest).contains(&after));
-        (after, point.is_doubtful())
+        (after, point.may_cover_lost_events())
     };
     let end = 1 << 20;
     let saved = ArchivedProcess { id, owners, end, is_imported: false };
-    assert_eq!(resume(later.continuing(vec![saved])), (entry, false));
+    assert_eq!(resume(later.with_predecessors(vec![saved])), (entry, false));
 
-    let archived = |is_imported| later.continuing_archive(vec![ArchivedProcess { id, owners, end, is_imported }]);
+    let archived = |is_imported| later.with_archived_processes(vec![ArchivedProcess { id, owners, end, is_imported }]);
     assert_eq!(resume(archived(false)), (entry.min(end), cursor.arrivals.iter().any(|entry| *entry > end)));
     assert!((entry.min(end)..=end).contains(&resume(archived(true)).0));
 }
@@ -50,7 +50,7 @@ fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
 fn check_advance(cursor: &StreamCursor, timeline: &CursorTimeline, steps: &[u8]) {
     let (mut entries, mut is_exact) = (cursor.arrivals.clone(), true);
     let mut live = LiveCursor::new(entries.len());
-    live.follow(timeline);
+    live.set_timeline(timeline);
     (0..).zip(&entries).for_each(|(owner, entry)| live.advance(CoreId(owner), *entry));
     for [owner, bits] in steps.as_chunks::<2>().0.iter().take(32) {
         let owner = usize::from(*owner) % entries.len();

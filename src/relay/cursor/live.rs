@@ -1,6 +1,6 @@
 //! The cursor that advances while a core delivers events, and its text.
 
-use super::{CursorTimeline, HEAD_DIGITS, SPREAD_MAX, StreamCursor, TAG_SHIFT, encode, split_tag, write_number};
+use super::{CursorTimeline, HEAD_DIGITS, SPREAD_MAX, StreamCursor, TAG_SHIFT, encode_cursor, split_tag, write_number};
 use crate::engine::service::CoreId;
 use crate::protocol::owners::CoreMask;
 
@@ -14,7 +14,7 @@ pub(crate) enum CursorScope {
 
 impl CursorScope {
     /// Returns the scope for a consumer that watches these owners, out of `cores`.
-    pub(crate) fn of(watched: CoreMask, cores: usize) -> Self {
+    pub(crate) fn for_owners(watched: CoreMask, cores: usize) -> Self {
         match watched.iter().next() {
             // With one core, both scopes have the same entry. Using only one lets all consumers share their frames.
             Some(owner) if watched.len() == 1 && cores > 1 => Self::Owner(owner),
@@ -46,7 +46,7 @@ impl CursorText {
     /// Returns the text. If it was discarded, encodes `entries` first.
     fn get_or_encode(&mut self, timeline: u64, entries: impl ExactSizeIterator<Item = u64> + Clone) -> &[u8] {
         if self.digits.is_empty() {
-            (self.base, self.width) = encode(&mut self.digits, timeline, entries);
+            (self.base, self.width) = encode_cursor(&mut self.digits, timeline, entries);
         }
         &self.digits
     }
@@ -69,16 +69,16 @@ pub struct LiveCursor {
 
 impl LiveCursor {
     pub(crate) fn new(cores: usize) -> Self {
-        Self::at(0, 0, vec![0; cores].into())
+        Self::from_arrivals(0, 0, vec![0; cores].into())
     }
 
-    fn at(timeline: u64, offset: u64, arrivals: Box<[u64]>) -> Self {
+    fn from_arrivals(timeline: u64, offset: u64, arrivals: Box<[u64]>) -> Self {
         let (all_owners, one_owner) = Default::default();
         Self { timeline, offset, arrivals, stale: CoreMask::NONE, all_owners, one_owner }
     }
 
     /// Sets the timeline that the text refers to.
-    pub(crate) fn follow(&mut self, timeline: &CursorTimeline) {
+    pub(crate) fn set_timeline(&mut self, timeline: &CursorTimeline) {
         (self.timeline, self.offset) = (timeline.id, timeline.offset);
         self.compact();
     }
@@ -104,32 +104,32 @@ impl LiveCursor {
     }
 
     /// Returns the cursor of this timeline that precedes all events.
-    pub(crate) fn beginning(&self) -> StreamCursor {
+    pub(crate) fn initial_cursor(&self) -> StreamCursor {
         StreamCursor { timeline: self.timeline, arrivals: [0].into() }
     }
 
     /// Returns a copy in which `entry` replaces the arrival numbers of some owners.
     pub(crate) fn with_entries(&self, entry: impl Fn(CoreId) -> Option<u64>) -> Self {
         let arrivals = (0..).map(CoreId).zip(&self.arrivals).map(|(owner, own)| entry(owner).unwrap_or(*own));
-        Self::at(self.timeline, self.offset, arrivals.collect())
+        Self::from_arrivals(self.timeline, self.offset, arrivals.collect())
     }
 
     /// Returns whether this cursor's text stays exact while any of its entries advances up to that of `newest`.
-    pub(crate) fn stays_exact(&self, newest: &Self) -> bool {
+    pub(crate) fn stays_exact_up_to(&self, newest: &Self) -> bool {
         let lowest = self.arrivals.iter().min().map_or(0, |lowest| self.offset.max(*lowest));
         newest.arrivals.iter().all(|arrival| arrival.saturating_sub(lowest) < SPREAD_MAX)
     }
 
     /// Returns `cursor` with every entry raised to at least this relay's arrival number `level`. It gets this relay's
     /// tag, because the relay that made it may never have reached that level, or may know no tags.
-    pub(crate) fn raise(&self, cursor: &StreamCursor, level: u64) -> StreamCursor {
+    pub(crate) fn raise_entries(&self, cursor: &StreamCursor, level: u64) -> StreamCursor {
         let level = level.saturating_sub(self.offset);
         let timeline = split_tag(cursor.timeline).0 | (u64::from(split_tag(self.timeline).1) << TAG_SHIFT);
         StreamCursor { timeline, arrivals: cursor.arrivals.iter().map(|entry| level.max(*entry)).collect() }
     }
 
     /// Returns a number that changes whenever the cursor moves.
-    pub(crate) fn progress(&self) -> u64 {
+    pub(crate) fn change_marker(&self) -> u64 {
         self.arrivals.iter().fold(0, |sum, arrival| sum.wrapping_add(*arrival))
     }
 
@@ -172,18 +172,18 @@ mod tests {
             let tags = tag.map(|own| CursorTags { own, valid: vec![(own, u64::MAX)], unseen: 0 });
             let timeline = tags.into_iter().fold(timeline(9, cores), CursorTimeline::with_tags);
             let mut live = LiveCursor::new(cores);
-            live.follow(&timeline);
+            live.set_timeline(&timeline);
             // A stream's first event is above every tag.
             (0..).take(cores).for_each(|owner| live.advance(CoreId(owner), 1 << 16));
             for (advanced, bits, watched) in steps {
                 let [advanced, watched] = [advanced, watched].map(|core| CoreId(core % cores as u16));
                 live.advance(advanced, live.arrival(advanced) + (1 << bits));
-                let text = live.text(CursorScope::of(CoreMask::of(watched), cores));
+                let text = live.text(CursorScope::for_owners(CoreMask::single(watched), cores));
                 prop_assert!(text.len() == 24 || (tag.is_some() && text.len() == 25));
                 let parsed = StreamCursor::parse(text).unwrap();
                 prop_assert!(tag.is_none_or(|tag| split_tag(parsed.timeline).1 == tag));
                 let point = timeline.resolve(&parsed).unwrap();
-                prop_assert_eq!(point.after(advanced, "any session"), live.arrival(watched));
+                prop_assert_eq!(point.last_read_arrival(advanced, "any session"), live.arrival(watched));
             }
         }
 
@@ -192,7 +192,7 @@ mod tests {
             steps in prop::collection::vec((0..3_u16, 0..36_u32), 1..60),
         ) {
             let (timeline, mut live, mut arrivals) = (timeline(9, 3), LiveCursor::new(3), [0_u64; 3]);
-            live.follow(&timeline);
+            live.set_timeline(&timeline);
             for (owner, bits) in steps {
                 arrivals[usize::from(owner)] += 1 << bits;
                 live.advance(CoreId(owner), arrivals[usize::from(owner)]);
@@ -208,7 +208,7 @@ mod tests {
         ) {
             let timeline = timeline(9, 2).with_tags(CursorTags { own, valid: Vec::new(), unseen: 0 });
             let (mut live, mut arrivals) = (LiveCursor::new(2), [1_u64 << 16; 2]);
-            live.follow(&timeline);
+            live.set_timeline(&timeline);
             (0..2).for_each(|owner| live.advance(CoreId(owner), 1 << 16));
             for (owner, bits) in steps {
                 arrivals[usize::from(owner)] += 1 << bits;

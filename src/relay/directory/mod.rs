@@ -3,18 +3,18 @@
 //! The directory performs evictions but does not choose them, because the session limit and the memory budget span all
 //! cores.
 //!
-//! - [`Directory::write`] either succeeds or returns [`NoRoom`] and changes nothing. The caller then evicts the
+//! - [`Directory::write`] either succeeds or returns [`PoolFull`] and changes nothing. The caller then evicts the
 //!   process's least recently written session ([`Directory::evict`]) and retries. If no other session is left, it
 //!   evicts the written session's lowest events ([`Directory::trim_lowest`]). The last resort is
-//!   [`Directory::write_unkept`], which cannot fail. Each step frees memory, so the loop ends.
+//!   [`Directory::write_as_evicted`], which cannot fail. Each step frees memory, so the loop ends.
 //! - A duplicate event does not refresh a session's recency.
 //! - A [`SessionId`] is never reused, even if a session with the same name is created again.
 //!
 //! Invariants: both name maps, the occupied slots and the recency lists contain the same sessions, and none of them has
 //! a tombstone. The pool is charged for the buffers, the sessions' overhead and the tombstones.
 
-pub(crate) mod forgotten;
-mod holdings;
+pub(crate) mod forgotten_events;
+mod principal_sessions;
 mod recency;
 mod stages;
 mod tombstones;
@@ -23,17 +23,17 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::base::segment_pool::{NoRoom, SegmentPool};
+use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
 use crate::ops::principals::{PrincipalTable, PrincipalUsage};
-use crate::relay::buffer::{Admission, Marks, NewEvent, PageCursor, PageEnd, ScanOrder, SessionBuffer, Stored};
+use crate::relay::buffer::{Admission, Marks, NewEvent, PageCursor, PageEnd, ScanOrder, SessionBuffer, StoredEvent};
 use crate::relay::cursor::CursorTimeline;
-use crate::relay::directory::forgotten::ForgottenEvents;
-use crate::relay::directory::holdings::{HOLDING_BYTES, Holdings};
-use crate::relay::directory::recency::Recency;
+use crate::relay::directory::forgotten_events::ForgottenEvents;
+use crate::relay::directory::principal_sessions::{HOLDING_BYTES, PrincipalSessions};
+use crate::relay::directory::recency::RecencyList;
 use crate::relay::directory::tombstones::Tombstones;
 use crate::relay::event::Event;
-use crate::relay::questions::saved::SavedQuestions;
+use crate::relay::questions::snapshot::SavedQuestions;
 
 /// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
 /// counts, with the spare capacity of growing tables.
@@ -61,8 +61,8 @@ impl SessionId {
 
 /// The outcome of writing an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Written {
-    /// The session, or `None` if there was no memory to create it ([`Directory::write_unkept`]).
+pub struct WriteOutcome {
+    /// The session, or `None` if there was no memory to create it ([`Directory::write_as_evicted`]).
     pub session: Option<SessionId>,
     /// Whether this write created the session.
     pub created: bool,
@@ -72,14 +72,14 @@ pub struct Written {
 
 /// A session's buffer or tombstone.
 #[derive(Debug)]
-pub enum Kept<'a> {
+pub enum BufferOrTombstone<'a> {
     /// The session is in memory.
     Held(SessionId, &'a SessionBuffer),
     /// The session was evicted, and only its marks remain.
     Gone(&'a Marks),
 }
 
-impl<'a> Kept<'a> {
+impl<'a> BufferOrTombstone<'a> {
     pub(crate) fn marks(&self) -> &'a Marks {
         match self {
             Self::Held(_, buffer) => buffer.marks(),
@@ -90,7 +90,7 @@ impl<'a> Kept<'a> {
 
 /// The amounts freed by evicting a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Evicted {
+pub struct EvictionTotals {
     /// The number of events.
     pub events: usize,
     /// Bytes of the session's segments and tables.
@@ -115,12 +115,12 @@ pub struct Directory {
     /// The entries of `names` in sorted order, for replays. Writes use the faster hash map.
     by_name: BTreeMap<Arc<str>, SessionId>,
     generation: u64,
-    recency: Recency,
+    recency: RecencyList,
     /// The sessions by their last arrival number, duplicates included. After a restore, a number may be too high.
-    changes: Recency,
+    changes: RecencyList,
     tombstones: Tombstones,
     /// `None` without scoped tokens.
-    holdings: Option<Box<Holdings>>,
+    holdings: Option<Box<PrincipalSessions>>,
     /// Sessions from this generation on are charged for their entry in `holdings`.
     charged_from: u64,
     scratch: Vec<u8>,
@@ -145,9 +145,9 @@ impl Directory {
             vacant: Vec::new(),
             by_name: BTreeMap::new(),
             generation: 0,
-            recency: Recency::default(),
+            recency: RecencyList::default(),
             tombstones: Tombstones::new(TOMBSTONES_MAX.div_ceil(cores), tombstone_bytes_max),
-            changes: Recency::default(),
+            changes: RecencyList::default(),
             holdings: None,
             charged_from: u64::MAX,
             scratch: Vec::new(),
@@ -157,7 +157,7 @@ impl Directory {
     }
 
     /// Sets the maximum events per session, at least 1. A longer session is trimmed on its next write.
-    pub fn keep_at_most(&mut self, events_max: usize) {
+    pub fn set_events_max(&mut self, events_max: usize) {
         self.events_max = events_max;
     }
 
@@ -165,19 +165,19 @@ impl Directory {
 
     /// Writes an event, creating its session if needed. Unless the event is a duplicate, raises the session's tick to
     /// at least `tick`.
-    pub fn write(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> Result<Written, NoRoom> {
+    pub fn write(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> Result<WriteOutcome, PoolFull> {
         let (id, created) = match self.session(name) {
             Some(id) => (id, false),
             None => (self.create(name, tick)?, true),
         };
-        let Some(session) = occupied(&mut self.slots, id) else {
-            return Err(NoRoom);
+        let Some(session) = session_in_slot(&mut self.slots, id) else {
+            return Err(PoolFull);
         };
         match session.buffer.admit(&mut self.pool, event, self.events_max) {
             Ok(admission) => {
-                self.changes.raise(id.slot, event.arrival);
+                self.changes.make_newest(id.slot, event.arrival);
                 self.on_written(id, name, created, admission, tick);
-                Ok(Written { session: Some(id), created, admission })
+                Ok(WriteOutcome { session: Some(id), created, admission })
             }
             Err(no_room) => {
                 if created && let Some(session) = self.take(id) {
@@ -190,35 +190,35 @@ impl Directory {
     }
 
     /// Records an event that does not fit in memory as evicted on arrival, so that resuming consumers get a gap notice.
-    pub fn write_unkept(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> Written {
+    pub fn write_as_evicted(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> WriteOutcome {
         let (id, created) = match self.session(name) {
             Some(id) => (Some(id), false),
             None => (self.create(name, tick).ok(), true),
         };
-        if let Some((id, session)) = id.and_then(|id| Some((id, occupied(&mut self.slots, id)?))) {
-            let admission = session.buffer.admit_unkept(event);
-            self.changes.raise(id.slot, event.arrival);
+        if let Some((id, session)) = id.and_then(|id| Some((id, session_in_slot(&mut self.slots, id)?))) {
+            let admission = session.buffer.admit_as_evicted(event);
+            self.changes.make_newest(id.slot, event.arrival);
             self.on_written(id, name, created, admission, tick);
-            return Written { session: Some(id), created, admission };
+            return WriteOutcome { session: Some(id), created, admission };
         }
         // There is no memory even for the session, so record the event in a tombstone.
         let mut buffer = SessionBuffer::new(self.tombstone(name).copied().unwrap_or_default());
-        let admission = buffer.admit_unkept(event);
+        let admission = buffer.admit_as_evicted(event);
         let marks = buffer.close(&mut self.pool);
         self.tombstones.insert(&mut self.pool, name.into(), marks);
-        Written { session: None, created: false, admission }
+        WriteOutcome { session: None, created: false, admission }
     }
 
     /// Records which agent began a session, so that a token whose grants name that agent can be notified of the
     /// session's gaps.
     pub(crate) fn set_agent(&mut self, id: SessionId, agent: &str) {
-        if let Some(session) = occupied(&mut self.slots, id) {
+        if let Some(session) = session_in_slot(&mut self.slots, id) {
             session.buffer.set_agent(agent);
         }
     }
 
     /// Records the timeline and its newest arrival number when the core ends.
-    pub(crate) fn set_ending(&mut self, timeline: Arc<CursorTimeline>, arrival: u64) {
+    pub(crate) fn set_final_timeline(&mut self, timeline: Arc<CursorTimeline>, arrival: u64) {
         self.ending = Some((timeline, arrival));
     }
 
@@ -230,7 +230,7 @@ impl Directory {
         &self.questions
     }
 
-    pub(crate) fn ending(&self) -> Option<&(Arc<CursorTimeline>, u64)> {
+    pub(crate) fn final_timeline(&self) -> Option<&(Arc<CursorTimeline>, u64)> {
         self.ending.as_ref()
     }
 
@@ -239,9 +239,9 @@ impl Directory {
     /// Begins to record each session's principal in `table`, as core number `core` of `cores`.
     pub(crate) fn track_principals(&mut self, table: &Arc<PrincipalTable>, core: usize, cores: usize) {
         if self.holdings.is_none() {
-            self.holdings = Some(Box::new(Holdings::new(Arc::clone(table), core, cores)));
+            self.holdings = Some(Box::new(PrincipalSessions::new(Arc::clone(table), core, cores)));
             self.charged_from = self.generation + 1;
-            self.account_all();
+            self.update_all_principal_usage();
         }
     }
 
@@ -255,24 +255,24 @@ impl Directory {
     /// Updates what a session's principal holds. Call this after a write, with the scoped principal that published,
     /// and the event unless it is a duplicate.
     #[inline]
-    pub(crate) fn account(
+    pub(crate) fn update_principal_usage(
         &mut self,
         id: SessionId,
         publisher: Option<&Arc<PrincipalUsage>>,
         event: Option<&Event<'_>>,
     ) {
         if let Some(holdings) = &mut self.holdings
-            && let Some(session) = occupied(&mut self.slots, id)
+            && let Some(session) = session_in_slot(&mut self.slots, id)
         {
-            let bytes = bytes_of(&session.name) + session.buffer.held_bytes();
+            let bytes = session_overhead_bytes(&session.name) + session.buffer.held_bytes();
             holdings.update(id.slot, bytes, publisher, event, &self.recency);
         }
     }
 
-    fn account_all(&mut self) {
+    fn update_all_principal_usage(&mut self) {
         if self.holdings.is_some() {
-            let oldest_first: Vec<_> = self.held().collect();
-            oldest_first.into_iter().for_each(|(_, id)| self.account(id, None, None));
+            let oldest_first: Vec<_> = self.oldest_first().collect();
+            oldest_first.into_iter().for_each(|(_, id)| self.update_principal_usage(id, None, None));
         }
     }
 
@@ -282,26 +282,30 @@ impl Directory {
     }
 
     /// Returns the tick and id of a principal's least recently written session other than `except`.
-    pub(crate) fn oldest_of(&self, principal: &PrincipalUsage, except: Option<SessionId>) -> Option<(u64, SessionId)> {
+    pub(crate) fn oldest_for_principal(
+        &self,
+        principal: &PrincipalUsage,
+        except: Option<SessionId>,
+    ) -> Option<(u64, SessionId)> {
         let (tick, slot) = self.holdings.as_ref()?.oldest(principal.key(), except.map(|id| id.slot), &self.recency)?;
         Some((tick, self.id(slot)))
     }
 
     /// Returns the session with this tick, if it is the least recently written of all, of its principal or of its stage.
-    pub(crate) fn oldest_at(&self, tick: u64) -> Option<SessionId> {
+    pub(crate) fn oldest_with_tick(&self, tick: u64) -> Option<SessionId> {
         let oldest = self.oldest().filter(|(oldest, _)| *oldest == tick).map(|(_, id)| id);
-        oldest.or_else(|| Some(self.id(self.holdings.as_ref()?.head_at(tick)?)))
+        oldest.or_else(|| Some(self.id(self.holdings.as_ref()?.oldest_slot_with_tick(tick)?)))
     }
 
     // ── Eviction ──
 
     /// Returns the highest arrival number that may belong to an evicted event of which no marks are left.
     pub(crate) fn forgotten_arrival(&self) -> u64 {
-        self.forgotten().highest()
+        self.forgotten_events().highest_arrival()
     }
 
-    pub(crate) fn forgotten(&self) -> &ForgottenEvents {
-        self.tombstones.forgotten()
+    pub(crate) fn forgotten_events(&self) -> &ForgottenEvents {
+        self.tombstones.forgotten_events()
     }
 
     /// Returns an arrival number that no event of a session, buffered or evicted, exceeds.
@@ -311,7 +315,7 @@ impl Directory {
 
     /// Returns the arrival number after which no event was evicted. This visits every session.
     pub(crate) fn evicted_arrival(&self) -> u64 {
-        let trimmed = self.newest().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
+        let trimmed = self.newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
         trimmed.fold(self.tombstones.evicted_arrival().max(self.forgotten_arrival()), u64::max)
     }
 
@@ -326,18 +330,18 @@ impl Directory {
                 emptied.push(SessionId { slot, generation: *generation });
             }
         }
-        self.account_all();
+        self.update_all_principal_usage();
         emptied.into_iter().filter_map(|id| self.evict(id)).count()
     }
 
     /// Raises [`Directory::forgotten_arrival`] to that of an earlier process.
-    pub(crate) fn forget_until(&mut self, arrival: u64) {
-        self.tombstones.forgotten_mut().forget(arrival);
+    pub(crate) fn raise_forgotten_arrival(&mut self, arrival: u64) {
+        self.tombstones.forgotten_events_mut().record_forgotten(arrival);
     }
 
     /// Adds what the process that wrote a snapshot had forgotten.
     pub(crate) fn restore_forgotten(&mut self, forgotten: &ForgottenEvents) {
-        self.tombstones.forgotten_mut().merge(forgotten);
+        self.tombstones.forgotten_events_mut().merge(forgotten);
     }
 
     /// Returns the tick and id of the least recently written session.
@@ -354,9 +358,9 @@ impl Directory {
     }
 
     /// Evicts a whole session, and keeps its marks in a tombstone.
-    pub fn evict(&mut self, id: SessionId) -> Option<Evicted> {
+    pub fn evict(&mut self, id: SessionId) -> Option<EvictionTotals> {
         let session = self.take(id)?;
-        let evicted = Evicted { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
+        let evicted = EvictionTotals { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
         let marks = session.buffer.close(&mut self.pool);
         self.tombstones.insert_new(&mut self.pool, session.name, marks);
         Some(evicted)
@@ -367,7 +371,7 @@ impl Directory {
     pub(crate) fn erase(&mut self, name: &str, timeline: &CursorTimeline) -> bool {
         let was_held = self.session(name).and_then(|id| self.evict(id)).is_some();
         if let Some(arrival) = self.tombstone(name).map(Marks::evicted_arrival) {
-            self.tombstones.forgotten_mut().erase(arrival, timeline.owner_at(name, arrival));
+            self.tombstones.forgotten_events_mut().record_erased(arrival, timeline.owner_at(name, arrival));
         }
         self.tombstones.remove(&mut self.pool, name);
         was_held
@@ -376,8 +380,8 @@ impl Directory {
     /// Evicts a session's lowest events until `bytes` bytes are freed or no event is left. Returns the number evicted.
     pub fn trim_lowest(&mut self, id: SessionId, bytes: usize) -> usize {
         let evicted =
-            occupied(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes));
-        self.account(id, None, None);
+            session_in_slot(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes));
+        self.update_principal_usage(id, None, None);
         evicted
     }
 
@@ -396,7 +400,7 @@ impl Directory {
     }
 
     /// Returns each session's tick, name and buffer, most recently written first.
-    pub fn newest(&self) -> impl Iterator<Item = (u64, &str, &SessionBuffer)> {
+    pub fn newest_first(&self) -> impl Iterator<Item = (u64, &str, &SessionBuffer)> {
         self.recency.descending().filter_map(|(tick, slot)| {
             let session = self.slots.get(slot as usize)?.as_ref()?;
             Some((tick, &*session.name, &session.buffer))
@@ -404,23 +408,23 @@ impl Directory {
     }
 
     /// Returns each session's tick and id, least recently written first.
-    pub fn held(&self) -> impl Iterator<Item = (u64, SessionId)> {
+    pub fn oldest_first(&self) -> impl Iterator<Item = (u64, SessionId)> {
         self.recency.ascending().map(|(tick, slot)| (tick, self.id(slot)))
     }
 
     /// Returns a session's name and buffer.
     #[must_use]
-    pub fn find_held(&self, id: SessionId) -> Option<(&str, &SessionBuffer)> {
+    pub fn name_and_buffer(&self, id: SessionId) -> Option<(&str, &SessionBuffer)> {
         self.find(id).map(|session| (&*session.name, &session.buffer))
     }
 
     /// Returns the names and marks of all tombstones.
-    pub fn remembered(&self) -> impl Iterator<Item = (&str, &Marks)> {
-        self.tombstones.from(Bound::Unbounded).map(|(name, marks)| (&**name, marks))
+    pub fn all_tombstones(&self) -> impl Iterator<Item = (&str, &Marks)> {
+        self.tombstones.iter_from(Bound::Unbounded).map(|(name, marks)| (&**name, marks))
     }
 
     /// Adds a tombstone, unless the session exists. The session inherits the marks when it is next written.
-    pub fn remember(&mut self, name: &str, marks: Marks) {
+    pub fn add_tombstone(&mut self, name: &str, marks: Marks) {
         if self.session(name).is_none() {
             self.tombstones.insert(&mut self.pool, name.into(), marks);
         }
@@ -441,30 +445,33 @@ impl Directory {
     /// Returns sessions and tombstones in name order, starting at `from`. A walk that resumes after the last name it
     /// saw visits each lasting session exactly once, whatever changes in between. A session evicted before the walk
     /// reaches it is visited as its tombstone, if it has one.
-    pub fn kept(&self, from: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, Kept<'_>)> {
-        let mut gone = self.tombstones.from(from).peekable();
+    pub fn sessions_and_tombstones(
+        &self,
+        from: Bound<&str>,
+    ) -> impl Iterator<Item = (&Arc<str>, BufferOrTombstone<'_>)> {
+        let mut gone = self.tombstones.iter_from(from).peekable();
         let mut held = self.by_name.range::<str, _>((from, Bound::Unbounded)).peekable();
         std::iter::from_fn(move || {
             if let Some((name, _)) = held.peek()
                 && gone.peek().is_none_or(|(other, _)| name < other)
             {
                 let (name, id) = held.next()?;
-                return Some((name, Kept::Held(*id, self.buffer(*id)?)));
+                return Some((name, BufferOrTombstone::Held(*id, self.buffer(*id)?)));
             }
-            gone.next().map(|(name, marks)| (name, Kept::Gone(marks)))
+            gone.next().map(|(name, marks)| (name, BufferOrTombstone::Gone(marks)))
         })
     }
 
-    pub(crate) fn find_kept(&self, name: &str) -> Option<Kept<'_>> {
+    pub(crate) fn find_buffer_or_tombstone(&self, name: &str) -> Option<BufferOrTombstone<'_>> {
         match self.session(name) {
-            Some(id) => Some(Kept::Held(id, self.buffer(id)?)),
-            None => self.tombstone(name).map(Kept::Gone),
+            Some(id) => Some(BufferOrTombstone::Held(id, self.buffer(id)?)),
+            None => self.tombstone(name).map(BufferOrTombstone::Gone),
         }
     }
 
     /// Returns the names of at least those sessions that got an event after the arrival number `after`. Returns `None`
     /// if there are more than `count_max`, or if one of them may have been evicted whole.
-    pub(crate) fn changed_since(&self, after: u64, count_max: usize) -> Option<Vec<&str>> {
+    pub(crate) fn sessions_changed_since(&self, after: u64, count_max: usize) -> Option<Vec<&str>> {
         let changed = self.changes.descending().take_while(|(arrival, _)| *arrival > after).take(count_max + 1);
         let names: Vec<&str> =
             changed.filter_map(|(_, slot)| Some(&*self.slots[slot as usize].as_ref()?.name)).collect();
@@ -472,13 +479,13 @@ impl Directory {
     }
 
     /// Returns each session's tick and name, most recently written first.
-    pub(crate) fn ranked(&self) -> impl Iterator<Item = (u64, &Arc<str>)> {
+    pub(crate) fn names_newest_first(&self) -> impl Iterator<Item = (u64, &Arc<str>)> {
         self.recency.descending().filter_map(|(tick, slot)| Some((tick, &self.slots[slot as usize].as_ref()?.name)))
     }
 
     /// Returns each session's tick, slot, name and buffer, least recently written first. The list begins at `slot` if
     /// that still has `tick`.
-    pub(crate) fn oldest_from(
+    pub(crate) fn oldest_first_from(
         &self,
         tick: u64,
         slot: u32,
@@ -516,9 +523,9 @@ impl Directory {
         cursor: C,
         arrived_until: u64,
         bytes_max: usize,
-        visit: &mut dyn FnMut(Stored<'_>),
+        visit: &mut dyn FnMut(StoredEvent<'_>),
     ) -> Option<PageEnd<C>> {
-        let session = occupied(&mut self.slots, id)?;
+        let session = session_in_slot(&mut self.slots, id)?;
         let scratch = &mut self.scratch;
         let end = session.buffer.page(&self.pool, cursor, arrived_until, bytes_max, scratch, visit);
         self.scratch.clear();
@@ -527,7 +534,7 @@ impl Directory {
     }
 
     /// Visits a session's events until `visit` returns false. Returns false if `visit` stopped the scan.
-    pub(crate) fn scan(&self, id: SessionId, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool {
+    pub(crate) fn scan(&self, id: SessionId, order: ScanOrder, visit: &mut dyn FnMut(StoredEvent<'_>) -> bool) -> bool {
         self.buffer(id).is_none_or(|buffer| buffer.scan(&self.pool, order, visit))
     }
 
@@ -542,13 +549,13 @@ impl Directory {
     }
 
     /// Returns the bytes that a session is charged in addition to its buffer.
-    fn overhead(&self, name: &str, generation: u64) -> usize {
-        bytes_of(name) + if generation >= self.charged_from { HOLDING_BYTES } else { 0 }
+    fn overhead_bytes(&self, name: &str, generation: u64) -> usize {
+        session_overhead_bytes(name) + if generation >= self.charged_from { HOLDING_BYTES } else { 0 }
     }
 
     /// Creates an empty session that inherits its tombstone's marks. The tombstone stays until the write succeeds.
-    fn create(&mut self, name: &str, tick: u64) -> Result<SessionId, NoRoom> {
-        self.pool.charge(self.overhead(name, self.generation + 1))?;
+    fn create(&mut self, name: &str, tick: u64) -> Result<SessionId, PoolFull> {
+        self.pool.charge(self.overhead_bytes(name, self.generation + 1))?;
         let name: Arc<str> = name.into();
         let buffer = SessionBuffer::new(self.tombstone(&name).copied().unwrap_or_default());
         let slot = self.vacant.pop().unwrap_or_else(|| {
@@ -587,14 +594,14 @@ impl Directory {
         if let Some(holdings) = &mut self.holdings {
             holdings.remove(id.slot, &self.recency);
         }
-        self.pool.release(self.overhead(&session.name, id.generation));
+        self.pool.release(self.overhead_bytes(&session.name, id.generation));
         Some(session)
     }
 
     /// Returns the bytes that a session counts for its principal.
     #[cfg(test)]
-    pub(crate) fn held_by(&self, id: SessionId) -> usize {
-        self.find(id).map_or(0, |session| bytes_of(&session.name) + session.buffer.held_bytes())
+    pub(crate) fn charged_bytes(&self, id: SessionId) -> usize {
+        self.find(id).map_or(0, |session| session_overhead_bytes(&session.name) + session.buffer.held_bytes())
     }
 
     #[cfg(test)]
@@ -615,18 +622,18 @@ impl Directory {
             session.buffer.check_invariants();
             assert_eq!(self.name(self.names[&session.name]), Some(&session.name));
             assert!(self.tombstone(&session.name).is_none());
-            bytes += session.buffer.held_bytes() + bytes_of(&session.name);
+            bytes += session.buffer.held_bytes() + session_overhead_bytes(&session.name);
         }
         assert!(bytes <= self.held_bytes());
     }
 }
 
 /// Looks up a session, borrowing only the slots so that the caller can also borrow the pool.
-fn occupied(slots: &mut [Option<Session>], id: SessionId) -> Option<&mut Session> {
+fn session_in_slot(slots: &mut [Option<Session>], id: SessionId) -> Option<&mut Session> {
     slots.get_mut(id.slot as usize)?.as_mut().filter(|session| session.generation == id.generation)
 }
 
-fn bytes_of(name: &str) -> usize {
+fn session_overhead_bytes(name: &str) -> usize {
     SESSION_BYTES + name.len()
 }
 

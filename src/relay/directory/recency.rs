@@ -17,19 +17,19 @@ struct Link {
 }
 
 #[derive(Debug)]
-pub(super) struct Recency {
+pub(super) struct RecencyList {
     links: Vec<Link>,
     oldest: u32,
     newest: u32,
 }
 
-impl Default for Recency {
+impl Default for RecencyList {
     fn default() -> Self {
         Self { links: Vec::new(), oldest: NONE, newest: NONE }
     }
 }
 
-impl Recency {
+impl RecencyList {
     /// Inserts a slot that is not in the list.
     pub(super) fn insert(&mut self, slot: u32, tick: u64) {
         let mut older = self.newest;
@@ -43,8 +43,8 @@ impl Recency {
             self.links.resize(at + 1, Link { tick: 0, older: NONE, newer: NONE });
         }
         self.links[at] = link;
-        self.join(older, slot);
-        self.join(slot, newer);
+        self.connect_neighbors(older, slot);
+        self.connect_neighbors(slot, newer);
     }
 
     pub(super) fn remove(&mut self, slot: u32) {
@@ -81,7 +81,7 @@ impl Recency {
 
     /// Makes a listed slot the newest, with a tick of at least `tick`.
     #[inline]
-    pub(super) fn raise(&mut self, slot: u32, tick: u64) {
+    pub(super) fn make_newest(&mut self, slot: u32, tick: u64) {
         if self.newest == slot {
             let own = &mut self.links[slot as usize].tick;
             *own = tick.max(*own);
@@ -90,7 +90,7 @@ impl Recency {
         let (older, tick) = (self.newest, tick.max(self.newest_tick()));
         self.remove(slot);
         self.links[slot as usize] = Link { tick, older, newer: NONE };
-        self.join(older, slot);
+        self.connect_neighbors(older, slot);
         self.newest = slot;
     }
 
@@ -121,7 +121,7 @@ impl Recency {
         self.links[slot as usize]
     }
 
-    fn join(&mut self, older: u32, newer: u32) {
+    fn connect_neighbors(&mut self, older: u32, newer: u32) {
         match older {
             NONE => self.oldest = newer,
             older => self.links[older as usize].newer = newer,
@@ -150,7 +150,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_sorted_list(steps in prop::collection::vec((0u32..8, 0u64..4, any::<bool>()), 1..200)) {
-            let mut recency = Recency::default();
+            let mut recency = RecencyList::default();
             let mut model: Vec<(u64, u32)> = Vec::new();
             let mut latest = 0;
             for (slot, lag, remove) in steps {

@@ -1,6 +1,6 @@
 //! Follows the stage of each of a directory's sessions, and lists each stage's sessions by recency.
 
-use super::recency::Recency;
+use super::recency::RecencyList;
 use crate::ops::principals::SessionStage;
 use crate::relay::event::{Event, Scope};
 
@@ -11,7 +11,7 @@ struct SessionProgress {
 }
 
 impl SessionProgress {
-    fn after(self, event: &Event<'_>) -> Self {
+    fn after_event(self, event: &Event<'_>) -> Self {
         let open = |open_questions| Self { has_ended: false, open_questions };
         match event.kind() {
             "session.ended" => Self { has_ended: true, open_questions: 0 },
@@ -39,7 +39,7 @@ impl SessionProgress {
 pub(super) struct StageLists {
     sessions: Vec<Option<SessionProgress>>,
     /// Indexed by [`SessionStage`].
-    lists: [Recency; 3],
+    lists: [RecencyList; 3],
 }
 
 impl StageLists {
@@ -52,7 +52,7 @@ impl StageLists {
         let progress = match (self.sessions[index], event) {
             (Some(_), None) => return,
             (None, None) => SessionProgress::default(),
-            (before, Some(event)) => before.unwrap_or_default().after(event),
+            (before, Some(event)) => before.unwrap_or_default().after_event(event),
         };
         self.remove(slot);
         self.lists[progress.stage() as usize].insert(slot, tick);

@@ -30,13 +30,13 @@ impl Emitter {
     }
 }
 
-fn id(written: Result<Written, NoRoom>) -> SessionId {
+fn written_session_id(written: Result<WriteOutcome, PoolFull>) -> SessionId {
     written.unwrap().session.unwrap()
 }
 
 /// Writes like an owner with access to all directories: evicts the oldest sessions until the event fits, then trims the
 /// written session, then drops the event.
-fn write_with_eviction(all: &mut [Directory], own: usize, name: &str, event: &NewEvent<'_>, tick: u64) -> Written {
+fn write_with_eviction(all: &mut [Directory], own: usize, name: &str, event: &NewEvent<'_>, tick: u64) -> WriteOutcome {
     loop {
         if let Ok(written) = all[own].write(name, event, tick) {
             return written;
@@ -52,17 +52,17 @@ fn write_with_eviction(all: &mut [Directory], own: usize, name: &str, event: &Ne
         if let Some((_, at, id)) = oldest.min() {
             all[at].evict(id).unwrap();
         } else if writer.is_none_or(|writer| all[own].trim_lowest(writer, event.raw.len()) == 0) {
-            return all[own].write_unkept(name, event, tick);
+            return all[own].write_as_evicted(name, event, tick);
         }
     }
 }
 
 #[test]
-fn duplicates_and_late_ticks_do_not_refresh() {
+fn duplicates_and_older_ticks_do_not_make_a_session_the_newest() {
     let (mut directory, mut emitter) = (directory(1 << 20), Emitter::default());
     let first = emitter.next(b"{}");
-    let a = id(directory.write("a", &first, 10));
-    let b = id(directory.write("b", &emitter.next(b"{}"), 20));
+    let a = written_session_id(directory.write("a", &first, 10));
+    let b = written_session_id(directory.write("b", &emitter.next(b"{}"), 20));
     let copy = NewEvent { arrival: emitter.next(b"{}").arrival, ..first };
     assert_eq!(directory.write("a", &copy, 30).unwrap().admission, Admission::Duplicate);
     assert_eq!(directory.oldest(), Some((10, a)));
@@ -79,15 +79,15 @@ fn duplicates_and_late_ticks_do_not_refresh() {
 #[test]
 fn a_recreated_session_keeps_its_marks_and_gets_a_new_id() {
     let (mut directory, mut emitter) = (directory(1 << 20), Emitter::default());
-    let before = id(directory.write("a", &emitter.next(b"{}"), 1));
+    let before = written_session_id(directory.write("a", &emitter.next(b"{}"), 1));
     assert_eq!(directory.evict(before).unwrap().events, 1);
     let from = Position { epoch: 0, seq: 0 };
     let next = Position { epoch: 0, seq: 2 };
-    assert_eq!(directory.tombstone("a").and_then(|marks| marks.exhausted(from)), Some(next));
-    let after = id(directory.write("a", &emitter.next(b"{}"), 2));
+    assert_eq!(directory.tombstone("a").and_then(|marks| marks.gap_position(from)), Some(next));
+    let after = written_session_id(directory.write("a", &emitter.next(b"{}"), 2));
     assert_ne!(before, after);
     assert!(directory.buffer(before).is_none() && directory.evict(before).is_none());
-    assert_eq!(directory.buffer(after).unwrap().exhausted(from), Some(next));
+    assert_eq!(directory.buffer(after).unwrap().gap_position(from), Some(next));
     assert_eq!(directory.tombstone("a"), None);
     directory.check_invariants();
 }
@@ -109,25 +109,25 @@ fn evicting_a_session_frees_all_but_its_tombstone() {
 fn tombstones_are_bounded_by_count_and_by_bytes() {
     let (mut directory, mut emitter) = (directory(64 << 20), Emitter::default());
     for number in 0..TOMBSTONES_MAX + 10 {
-        let id = id(directory.write(&format!("session-{number}"), &emitter.next(b"{}"), 1));
+        let id = written_session_id(directory.write(&format!("session-{number}"), &emitter.next(b"{}"), 1));
         directory.evict(id).unwrap();
     }
     assert!(directory.tombstone("session-9").is_none() && directory.tombstone("session-10").is_some());
     for number in 0..100 {
         let long = format!("{number}{}", "x".repeat(1 << 20));
-        let id = id(directory.write(&long, &emitter.next(b"{}"), 1));
+        let id = written_session_id(directory.write(&long, &emitter.next(b"{}"), 1));
         directory.evict(id).unwrap();
         assert!(directory.held_bytes() <= (64 << 20) / TOMBSTONES_SHARE);
     }
     directory.check_invariants();
     let vast = "x".repeat(8 << 20);
-    let id = id(directory.write(&vast, &emitter.next(b"{}"), 1));
+    let id = written_session_id(directory.write(&vast, &emitter.next(b"{}"), 1));
     directory.evict(id).unwrap();
     assert!(directory.tombstone(&vast).is_none(), "a name larger than the tombstone limit must not be kept");
 }
 
 #[test]
-fn no_publish_fails_whatever_the_budget() {
+fn publishing_succeeds_with_any_memory_budget() {
     for capacity in [0, 300, CHUNK_BYTES, 2 * CHUNK_BYTES, 5 * CHUNK_BYTES + 17_000] {
         let budget = PoolBudget::new(capacity);
         let mut all: Vec<_> = (0..2).map(|_| Directory::new(SegmentPool::new(budget.clone()), 50, 2)).collect();
@@ -146,7 +146,7 @@ fn no_publish_fails_whatever_the_budget() {
 }
 
 #[test]
-fn a_walk_visits_each_session_once_despite_evictions() {
+fn iteration_visits_each_session_once_despite_evictions() {
     let (mut directory, mut emitter) = (directory(8 << 20), Emitter::default());
     let names: Vec<String> = (0..40).map(|number| format!("session-{number}")).collect();
     for name in &names {
@@ -155,9 +155,9 @@ fn a_walk_visits_each_session_once_despite_evictions() {
     let (mut held, mut gone, mut at) = (Vec::new(), Vec::new(), None::<Arc<str>>);
     loop {
         let from = at.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut ahead = directory.kept(from).map(|(name, kept)| match kept {
-            Kept::Held(id, _) => (name.clone(), Some(id)),
-            Kept::Gone(_) => (name.clone(), None),
+        let mut ahead = directory.sessions_and_tombstones(from).map(|(name, kept)| match kept {
+            BufferOrTombstone::Held(id, _) => (name.clone(), Some(id)),
+            BufferOrTombstone::Gone(_) => (name.clone(), None),
         });
         let Some((name, session)) = ahead.next() else { break };
         let next = ahead.find_map(|(_, id)| id);
@@ -192,7 +192,7 @@ fn a_walk_visits_each_session_once_despite_evictions() {
 proptest! {
     /// Compares recency, names and tombstones with a map from name to `(tick, step, events)`.
     #[test]
-    fn behaves_like_the_model(steps in prop::collection::vec((0usize..6, 0u64..3, 0u8..8), 1..120)) {
+    fn directory_matches_a_naive_model(steps in prop::collection::vec((0usize..6, 0u64..3, 0u8..8), 1..120)) {
         let (mut directory, mut emitter) = (directory(3 * CHUNK_BYTES), Emitter::default());
         let mut model: HashMap<&str, (u64, usize, usize)> = HashMap::new();
         let mut evicted: HashSet<&str> = HashSet::new();
@@ -223,7 +223,7 @@ proptest! {
                             entry.2 = (entry.2 + 1).min(EVENTS_MAX);
                             evicted.remove(name);
                         }
-                        Err(NoRoom) => prop_assert_eq!(directory.session(name), before),
+                        Err(PoolFull) => prop_assert_eq!(directory.session(name), before),
                     }
                 }
             }

@@ -9,7 +9,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::forgotten::ForgottenEvents;
+use super::forgotten_events::ForgottenEvents;
 use crate::base::aged_map::AgedMap;
 use crate::base::segment_pool::SegmentPool;
 use crate::relay::buffer::Marks;
@@ -44,16 +44,16 @@ impl Tombstones {
         self.evicted_arrival
     }
 
-    pub(super) fn forgotten(&self) -> &ForgottenEvents {
+    pub(super) fn forgotten_events(&self) -> &ForgottenEvents {
         &self.forgotten
     }
 
-    pub(super) fn forgotten_mut(&mut self) -> &mut ForgottenEvents {
+    pub(super) fn forgotten_events_mut(&mut self) -> &mut ForgottenEvents {
         &mut self.forgotten
     }
 
-    pub(super) fn from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &Marks)> {
-        self.entries.names_from(name)
+    pub(super) fn iter_from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &Marks)> {
+        self.entries.iter_by_name_from(name)
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&Marks> {
@@ -68,17 +68,17 @@ impl Tombstones {
 
     /// Like [`Tombstones::insert`], for a name that has no tombstone.
     pub(super) fn insert_new(&mut self, pool: &mut SegmentPool, name: Arc<str>, marks: Marks) {
-        let bytes = bytes_of(&name);
+        let bytes = tombstone_bytes(&name);
         self.evicted_arrival = self.evicted_arrival.max(marks.evicted_arrival());
         if bytes > self.bytes_max || self.count_max == 0 {
-            return self.forgotten.forget(marks.evicted_arrival());
+            return self.forgotten.record_forgotten(marks.evicted_arrival());
         }
         while self.entries.len() >= self.count_max || self.bytes + bytes > self.bytes_max {
             self.remove_oldest(pool);
         }
         while pool.charge(bytes).is_err() {
             if !self.remove_oldest(pool) {
-                return self.forgotten.forget(marks.evicted_arrival());
+                return self.forgotten.record_forgotten(marks.evicted_arrival());
             }
         }
         self.bytes += bytes;
@@ -87,20 +87,20 @@ impl Tombstones {
 
     pub(super) fn remove(&mut self, pool: &mut SegmentPool, name: &str) {
         if self.entries.remove(name).is_some() {
-            self.release(pool, name);
+            self.release_bytes(pool, name);
         }
     }
 
     fn remove_oldest(&mut self, pool: &mut SegmentPool) -> bool {
         let Some((name, marks)) = self.entries.pop_oldest_entry() else { return false };
-        self.forgotten.forget(marks.evicted_arrival());
-        self.release(pool, &name);
+        self.forgotten.record_forgotten(marks.evicted_arrival());
+        self.release_bytes(pool, &name);
         true
     }
 
-    fn release(&mut self, pool: &mut SegmentPool, name: &str) {
-        self.bytes -= bytes_of(name);
-        pool.release(bytes_of(name));
+    fn release_bytes(&mut self, pool: &mut SegmentPool, name: &str) {
+        self.bytes -= tombstone_bytes(name);
+        pool.release(tombstone_bytes(name));
     }
 
     #[cfg(test)]
@@ -111,10 +111,10 @@ impl Tombstones {
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
         assert!(self.bytes <= self.bytes_max && self.entries.len() <= self.count_max);
-        assert_eq!(self.bytes, self.from(Bound::Unbounded).map(|(name, _)| bytes_of(name)).sum::<usize>());
+        assert_eq!(self.bytes, self.iter_from(Bound::Unbounded).map(|(name, _)| tombstone_bytes(name)).sum::<usize>());
     }
 }
 
-fn bytes_of(name: &str) -> usize {
+fn tombstone_bytes(name: &str) -> usize {
     TOMBSTONE_BYTES + name.len()
 }

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_are_ordered_and_read_back() {
+    fn severity_and_capture_levels_are_ordered_and_round_trip() {
         use Severity::{Critical, Debug, Error, Info, Notice, Warning};
         let severities = [Debug, Info, Notice, Warning, Error, Critical];
         assert!(severities.is_sorted());

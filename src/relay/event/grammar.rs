@@ -20,13 +20,13 @@ const CATEGORIES: [&str; 13] = [
 ];
 
 /// Returns the scope of an event type, or `None` if the type is invalid.
-pub(super) fn scope_of(kind: &str) -> Option<Scope> {
+pub(super) fn event_type_scope(kind: &str) -> Option<Scope> {
     let dot = kind.bytes().position(|byte| byte == b'.')?;
     let (first, rest) = (kind.get(..dot)?, kind.get(dot + 1..)?);
     if first == "x" {
-        return vendor_scope_of(rest);
+        return vendor_type_scope(rest);
     }
-    if !CATEGORIES.contains(&first) || !are_tokens(rest) {
+    if !CATEGORIES.contains(&first) || !is_dotted_tokens(rest) {
         return None;
     }
     Some(match (first, rest) {
@@ -38,10 +38,10 @@ pub(super) fn scope_of(kind: &str) -> Option<Scope> {
 }
 
 /// Returns the scope of a vendor type. `rest` follows `x.` and must be `{vendor}.{token}.{token}(.{token})*`.
-fn vendor_scope_of(rest: &str) -> Option<Scope> {
+fn vendor_type_scope(rest: &str) -> Option<Scope> {
     let (vendor, tokens) = rest.split_once('.')?;
     let (category, name) = tokens.split_once('.')?;
-    if !is_vendor(vendor) || !are_tokens(category) || !are_tokens(name) {
+    if !is_vendor(vendor) || !is_dotted_tokens(category) || !is_dotted_tokens(name) {
         return None;
     }
     Some(if category == "control" { Scope::Command } else { Scope::Session })
@@ -49,11 +49,11 @@ fn vendor_scope_of(rest: &str) -> Option<Scope> {
 
 /// Returns whether a type consists of two or more dotted tokens, whatever its category.
 pub(super) fn is_dotted_name(kind: &str) -> bool {
-    kind.contains('.') && are_tokens(kind)
+    kind.contains('.') && is_dotted_tokens(kind)
 }
 
 /// Returns whether the text is one or more tokens of `a-z0-9_`, joined by dots.
-fn are_tokens(text: &str) -> bool {
+fn is_dotted_tokens(text: &str) -> bool {
     let mut in_token = false;
     for byte in text.bytes() {
         in_token = match byte {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_and_their_scopes() {
+    fn valid_types_get_their_scope_and_invalid_types_get_none() {
         for (kind, scope) in [
             ("agent.presence", Some(Scope::Agent)),
             ("agent.x.y", Some(Scope::Agent)),
@@ -144,12 +144,12 @@ mod tests {
             ("", None),
             (".", None),
         ] {
-            assert_eq!(scope_of(kind), scope, "{kind}");
+            assert_eq!(event_type_scope(kind), scope, "{kind}");
         }
     }
 
     #[test]
-    fn traceparents() {
+    fn only_well_formed_traceparents_are_accepted() {
         let good = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         assert!(is_traceparent(good));
         for at in 0..good.len() {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_names() {
+    fn only_well_formed_extension_names_are_accepted() {
         for good in ["a", "0", "acmeregion", "abcdefghij0123456789"] {
             assert!(is_extension_name(good), "{good}");
         }

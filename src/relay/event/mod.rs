@@ -16,17 +16,18 @@ mod attribute;
 mod batch;
 mod fingerprint;
 mod grammar;
-pub(super) mod loose;
+pub(super) mod js_coercion;
 mod parser;
 
 use crate::wire::{json, timestamp};
 
+pub use crate::relay::compat::event::*;
 pub use attribute::{ATTRIBUTES, Attribute, Capture, Position, Scalar, Scope, Severity, UnknownLevel};
 pub use batch::Batch;
 pub use fingerprint::Fingerprinter;
 pub use grammar::is_extension_name;
 pub(super) use parser::survives_lowering;
-pub use parser::{EventFault, Parser, SlicedParse};
+pub use parser::{EventError, IncrementalParse, Parser};
 
 /// The time of an event whose `time` is not a timestamp. It precedes the year 0, so a range of times can exclude it.
 /// `history.db` stores this value.
@@ -46,7 +47,7 @@ impl Span {
     const ABSENT: Self = Self { start: 0, len: 0, unescaped: false };
 
     #[inline(always)]
-    fn of<'a>(self, raw: &'a str, text: &'a str) -> &'a str {
+    fn resolve<'a>(self, raw: &'a str, text: &'a str) -> &'a str {
         let store = if self.unescaped { text } else { raw };
         let start = self.start as usize;
         let found = store.get(start..start + self.len as usize);
@@ -149,10 +150,10 @@ impl<'a> Event<'a> {
     #[must_use]
     pub fn attribute(&self, attribute: Attribute) -> Option<&'a str> {
         let span = self.meta.attributes[attribute as usize];
-        (span.len > 0 || span.start > 0).then(|| span.of(self.raw, self.text))
+        (span.len > 0 || span.start > 0).then(|| span.resolve(self.raw, self.text))
     }
 
-    fn required(&self, attribute: Attribute) -> &'a str {
+    fn required_attribute(&self, attribute: Attribute) -> &'a str {
         let value = self.attribute(attribute);
         debug_assert!(value.is_some(), "a validated event must have {attribute:?}");
         value.unwrap_or_default()
@@ -161,25 +162,25 @@ impl<'a> Event<'a> {
     /// Returns `id`.
     #[must_use]
     pub fn id(&self) -> &'a str {
-        self.required(Attribute::Id)
+        self.required_attribute(Attribute::Id)
     }
 
     /// Returns `type`.
     #[must_use]
     pub fn kind(&self) -> &'a str {
-        self.required(Attribute::Type)
+        self.required_attribute(Attribute::Type)
     }
 
     /// Returns `source`.
     #[must_use]
     pub fn source(&self) -> &'a str {
-        self.required(Attribute::Source)
+        self.required_attribute(Attribute::Source)
     }
 
     /// Returns `agent`.
     #[must_use]
     pub fn agent(&self) -> &'a str {
-        self.required(Attribute::Agent)
+        self.required_attribute(Attribute::Agent)
     }
 
     /// Returns the attributes that a replay needs to frame the event without parsing it.
@@ -218,7 +219,7 @@ impl<'a> Event<'a> {
     pub(crate) fn time_ms(&self) -> i64 {
         let event = json::Value { kind: json::Kind::Object, text: self.raw, start: 0 };
         let time = event.member("time").and_then(json::Value::string);
-        time.and_then(|time| timestamp::unix_ms(&time)).unwrap_or(NO_TIME_MS)
+        time.and_then(|time| timestamp::parse_unix_ms(&time)).unwrap_or(NO_TIME_MS)
     }
 
     /// Returns `severity`, `info` by default.
@@ -248,30 +249,32 @@ impl<'a> Event<'a> {
     }
 
     /// Returns whether the event passes strict validation.
-    pub(crate) fn conforms(&self) -> bool {
+    pub(crate) fn is_strictly_valid(&self) -> bool {
         self.meta.conforms
     }
 
     /// Returns the value of the extension attribute `name`.
     #[must_use]
     pub fn extension(&self, name: &str) -> Option<Scalar<'a>> {
-        let at = self.extensions.binary_search_by(|extension| self.span(extension.name).cmp(name)).ok()?;
-        Some(self.scalar(self.extensions[at].value))
+        let at = self.extensions.binary_search_by(|extension| self.span_text(extension.name).cmp(name)).ok()?;
+        Some(self.extension_scalar(self.extensions[at].value))
     }
 
     /// Returns all extension attributes, sorted by name.
     pub fn extensions(&self) -> impl ExactSizeIterator<Item = (&'a str, Scalar<'a>)> + use<'a> {
         let event = *self;
-        self.extensions.iter().map(move |extension| (event.span(extension.name), event.scalar(extension.value)))
+        self.extensions
+            .iter()
+            .map(move |extension| (event.span_text(extension.name), event.extension_scalar(extension.value)))
     }
 
-    fn span(&self, span: Span) -> &'a str {
-        span.of(self.raw, self.text)
+    fn span_text(&self, span: Span) -> &'a str {
+        span.resolve(self.raw, self.text)
     }
 
-    fn scalar(&self, value: ExtensionValue) -> Scalar<'a> {
+    fn extension_scalar(&self, value: ExtensionValue) -> Scalar<'a> {
         match value {
-            ExtensionValue::Text(span) => Scalar::Text(self.span(span)),
+            ExtensionValue::Text(span) => Scalar::Text(self.span_text(span)),
             ExtensionValue::Integer(integer) => Scalar::Integer(integer),
             ExtensionValue::Boolean(boolean) => Scalar::Boolean(boolean),
         }

@@ -6,20 +6,20 @@
 //! The first error is reported, in this order: invalid JSON, not an object, no dotted `type`, an invalid member, a
 //! missing member, a violation of the scope's rules.
 
+mod incremental;
 mod lenient;
-mod sliced;
 
 use std::borrow::Cow;
 use std::fmt;
 
+pub use incremental::IncrementalParse;
 pub(in crate::relay) use lenient::survives_lowering;
-pub use sliced::SlicedParse;
 
-use super::grammar::{is_extension_name, is_traceparent, scope_of};
+use super::grammar::{event_type_scope, is_extension_name, is_traceparent};
 use super::{
     ATTRIBUTES, Attribute, Capture, Event, EventMeta, Extension, ExtensionValue, Fingerprinter, Scope, Severity, Span,
 };
-use crate::wire::json::{self, JsonFault, Kind, MemberSpan};
+use crate::wire::json::{self, JsonError, Kind, MemberSpan};
 use crate::wire::rfc3339::is_date_time;
 
 /// Maximum capacity that each buffer keeps between events, so that one huge event does not pin memory.
@@ -29,9 +29,9 @@ const NAME_SHOWN_MAX: usize = 64;
 
 /// The reason why the input is not a valid event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EventFault {
+pub enum EventError {
     /// The input is not valid JSON.
-    Json(JsonFault),
+    Json(JsonError),
     /// The input is not a JSON object.
     NotAnObject,
     /// The first `type` is missing, not a string, or has no dot. On a WebSocket, such an object is a protocol message.
@@ -47,14 +47,14 @@ pub enum EventFault {
     },
 }
 
-impl EventFault {
+impl EventError {
     /// Returns the JSON error, if that is the cause.
-    pub(in crate::relay) fn json(&self) -> Option<&JsonFault> {
+    pub(in crate::relay) fn json_error(&self) -> Option<&JsonError> {
         if let Self::Json(fault) = self { Some(fault) } else { None }
     }
 }
 
-impl fmt::Display for EventFault {
+impl fmt::Display for EventError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Json(fault) => fault.fmt(f),
@@ -65,10 +65,10 @@ impl fmt::Display for EventFault {
     }
 }
 
-impl std::error::Error for EventFault {}
+impl std::error::Error for EventError {}
 
-impl From<JsonFault> for EventFault {
-    fn from(fault: JsonFault) -> Self {
+impl From<JsonError> for EventError {
+    fn from(fault: JsonError) -> Self {
         Self::Json(fault)
     }
 }
@@ -119,12 +119,12 @@ impl Parser {
     ///
     /// # Errors
     /// The first error found.
-    pub fn parse<'a>(&'a mut self, source: &'a [u8]) -> Result<Event<'a>, EventFault> {
+    pub fn parse<'a>(&'a mut self, source: &'a [u8]) -> Result<Event<'a>, EventError> {
         self.reset();
         let members = &mut self.validator.members;
         let mut root = json::scan_members(source, |member| members.push(member))?.root;
         if root.kind != Kind::Object {
-            return Err(EventFault::NotAnObject);
+            return Err(EventError::NotAnObject);
         }
         if json::has_line_break(root.text.as_bytes()) {
             json::compact(root.text.as_bytes(), &mut self.compacted);
@@ -135,7 +135,7 @@ impl Parser {
     }
 
     /// Validates an object that has already been scanned.
-    fn read_object<'a>(&'a mut self, root: json::Value<'a>, members: &[MemberSpan]) -> Result<Event<'a>, EventFault> {
+    fn read_object<'a>(&'a mut self, root: json::Value<'a>, members: &[MemberSpan]) -> Result<Event<'a>, EventError> {
         self.reset();
         self.validator.members.extend_from_slice(members);
         self.validator.read(root)
@@ -158,7 +158,7 @@ impl Parser {
 
 impl EventValidator {
     /// Validates `root`, whose members must already be in `self.members`.
-    fn read<'a>(&'a mut self, root: json::Value<'a>) -> Result<Event<'a>, EventFault> {
+    fn read<'a>(&'a mut self, root: json::Value<'a>) -> Result<Event<'a>, EventError> {
         let mut reader = AttributeReader {
             raw: root.text,
             origin: root.start,
@@ -168,7 +168,7 @@ impl EventValidator {
         };
         if let Err(fault) = reader.read(&self.members) {
             let second_pass = if self.strict { Err(fault) } else { reader.read_leniently(&self.members) };
-            second_pass.map_err(|fault| reader.event_fault(&self.members, fault))?;
+            second_pass.map_err(|fault| reader.build_error(&self.members, fault))?;
         }
         let Self { fingerprinter, text, extensions, meta, .. } = self;
         let event = Event { raw: root.text, text, meta, extensions };
@@ -181,7 +181,7 @@ impl EventValidator {
 #[cfg(test)]
 impl Parser {
     /// Returns the buffers' total capacity in bytes.
-    pub(super) fn kept_bytes(&self) -> usize {
+    pub(super) fn capacity_bytes(&self) -> usize {
         let EventValidator { members, text, extensions, .. } = &self.validator;
         members.capacity() * size_of::<MemberSpan>()
             + self.compacted.capacity()
@@ -219,7 +219,7 @@ enum CoreAttribute {
 
 impl CoreAttribute {
     #[inline(always)]
-    fn named(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         // This runs for every member of every event. The string attributes are listed here because a second lookup,
         // through `Attribute::named`, slows admission by 2 %. Byte patterns compile to inline comparisons, whereas each
         // string pattern can become a `memcmp` call.
@@ -285,7 +285,7 @@ const REQUIRED: [CoreAttribute; 6] = [
 ];
 
 /// An invalid attribute and the rule it violates.
-type RuleFault = (Cow<'static, str>, &'static str);
+type RuleViolation = (Cow<'static, str>, &'static str);
 
 /// The error message for a validation rule.
 type EventRule = &'static str;
@@ -306,55 +306,55 @@ struct AttributeReader<'a> {
 }
 
 impl AttributeReader<'_> {
-    fn read(&mut self, members: &[MemberSpan]) -> Result<(), RuleFault> {
+    fn read(&mut self, members: &[MemberSpan]) -> Result<(), RuleViolation> {
         let mut seen = 0_u32;
         for member in members {
-            let name = self.name_span(member).map_err(|rule| (self.shown_name(member), rule))?;
-            let Some(core) = CoreAttribute::named(self.resolve(name)) else {
-                self.extension(name, member).map_err(|rule| (self.shown_name(member), rule))?;
+            let name = self.name_span(member).map_err(|rule| (self.name_for_error(member), rule))?;
+            let Some(core) = CoreAttribute::from_name(self.resolve(name)) else {
+                self.read_extension(name, member).map_err(|rule| (self.name_for_error(member), rule))?;
                 continue;
             };
             if seen & core.bit() != 0 {
                 return Err((core.name().into(), REPEATED));
             }
             seen |= core.bit();
-            self.core(core, member).map_err(|rule| (core.name().into(), rule))?;
+            self.read_core_attribute(core, member).map_err(|rule| (core.name().into(), rule))?;
         }
         if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit() == 0) {
             return Err((missing.name().into(), "required"));
         }
         self.sort_extensions()?;
-        self.scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
+        self.check_scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
     }
 
     /// Validates and stores a core attribute.
     #[inline(always)]
-    fn core(&mut self, core: CoreAttribute, member: &MemberSpan) -> Result<(), EventRule> {
+    fn read_core_attribute(&mut self, core: CoreAttribute, member: &MemberSpan) -> Result<(), EventRule> {
         match core {
             CoreAttribute::Text(attribute) => {
-                let span = self.string(member, TEXT)?;
+                let span = self.read_string(member, TEXT)?;
                 if span.len == 0 {
                     return Err(TEXT);
                 }
                 self.meta.attributes[attribute as usize] = span;
                 if attribute == Attribute::Type {
-                    self.meta.scope = scope_of(self.resolve(span)).ok_or(
+                    self.meta.scope = event_type_scope(self.resolve(span)).ok_or(
                         "must be a dotted name in a known category, such as run.started, or x.VENDOR.NAME.NAME",
                     )?;
                 }
             }
             CoreAttribute::Aep => {
                 const RULE: EventRule = "must be \"0.1\"";
-                self.check(member, RULE, |text| text == "0.1")?;
+                self.check_string(member, RULE, |text| text == "0.1")?;
             }
             CoreAttribute::Time => {
-                self.check(member, "must be an RFC 3339 date-time with a zone", is_date_time)?;
+                self.check_string(member, "must be an RFC 3339 date-time with a zone", is_date_time)?;
             }
             CoreAttribute::Traceparent => {
-                self.check(member, "must be a W3C traceparent", is_traceparent)?;
+                self.check_string(member, "must be a W3C traceparent", is_traceparent)?;
             }
-            CoreAttribute::Seq => self.meta.seq = Some(self.position(member)?),
-            CoreAttribute::Epoch => self.meta.epoch = self.position(member)?,
+            CoreAttribute::Seq => self.meta.seq = Some(self.parse_seq_or_epoch(member)?),
+            CoreAttribute::Epoch => self.meta.epoch = self.parse_seq_or_epoch(member)?,
             CoreAttribute::Severity => {
                 const RULE: EventRule = "must be debug, info, notice, warning, error or critical";
                 self.meta.severity = self.parse_level(member, RULE)?;
@@ -371,14 +371,14 @@ impl AttributeReader<'_> {
 
     /// Validates and stores an extension attribute.
     #[inline(always)]
-    fn extension(&mut self, name: Span, member: &MemberSpan) -> Result<(), EventRule> {
+    fn read_extension(&mut self, name: Span, member: &MemberSpan) -> Result<(), EventRule> {
         const SCALAR: EventRule = "an extension attribute must be a string, a boolean or a 64-bit integer";
         if !is_extension_name(self.resolve(name)) {
             return Err("an extension attribute's name must be 1 to 20 characters from a-z and 0-9");
         }
         let value = match member.kind {
-            Kind::String => ExtensionValue::Text(self.string(member, SCALAR)?),
-            Kind::Number => ExtensionValue::Integer(self.integer(member).ok_or(SCALAR)?),
+            Kind::String => ExtensionValue::Text(self.read_string(member, SCALAR)?),
+            Kind::Number => ExtensionValue::Integer(self.parse_integer(member).ok_or(SCALAR)?),
             Kind::True => ExtensionValue::Boolean(true),
             Kind::False => ExtensionValue::Boolean(false),
             Kind::Object | Kind::Array | Kind::Null => return Err(SCALAR),
@@ -389,12 +389,14 @@ impl AttributeReader<'_> {
 
     /// Sorts the extension attributes by name for lookup, and rejects duplicates.
     #[inline(always)]
-    fn sort_extensions(&mut self) -> Result<(), RuleFault> {
+    fn sort_extensions(&mut self) -> Result<(), RuleViolation> {
         let (raw, text) = (self.raw, &*self.text);
-        self.extensions.sort_unstable_by_key(|extension| extension.name.of(raw, text));
+        self.extensions.sort_unstable_by_key(|extension| extension.name.resolve(raw, text));
         let mut pairs = self.extensions.windows(2);
         let repeated = pairs.find_map(|pair| match pair {
-            [one, next] if one.name.of(raw, text) == next.name.of(raw, text) => Some(one.name.of(raw, text)),
+            [one, next] if one.name.resolve(raw, text) == next.name.resolve(raw, text) => {
+                Some(one.name.resolve(raw, text))
+            }
             _ => None,
         });
         repeated.map_or(Ok(()), |name| Err((name.chars().take(NAME_SHOWN_MAX).collect(), REPEATED)))
@@ -402,7 +404,7 @@ impl AttributeReader<'_> {
 
     /// Checks the attributes that the event's scope requires or forbids.
     #[inline(always)]
-    fn scope(&self, seen: u32) -> Result<(), (CoreAttribute, EventRule)> {
+    fn check_scope(&self, seen: u32) -> Result<(), (CoreAttribute, EventRule)> {
         const SESSION: CoreAttribute = CoreAttribute::Text(Attribute::Session);
         let has = |core: CoreAttribute| seen & core.bit() != 0;
         match self.meta.scope {
@@ -427,29 +429,34 @@ impl AttributeReader<'_> {
     }
 
     #[inline(always)]
-    fn check(&mut self, member: &MemberSpan, rule: EventRule, legal: impl Fn(&str) -> bool) -> Result<(), EventRule> {
-        let span = self.string(member, rule)?;
+    fn check_string(
+        &mut self,
+        member: &MemberSpan,
+        rule: EventRule,
+        legal: impl Fn(&str) -> bool,
+    ) -> Result<(), EventRule> {
+        let span = self.read_string(member, rule)?;
         if legal(self.resolve(span)) { Ok(()) } else { Err(rule) }
     }
 
     #[inline(always)]
     fn parse_level<T: std::str::FromStr>(&mut self, member: &MemberSpan, rule: EventRule) -> Result<T, EventRule> {
-        let span = self.string(member, rule)?;
+        let span = self.read_string(member, rule)?;
         self.resolve(span).parse().map_err(|_| rule)
     }
 
-    fn position(&self, member: &MemberSpan) -> Result<u64, EventRule> {
-        let value = (member.kind == Kind::Number).then(|| self.integer(member)).flatten();
+    fn parse_seq_or_epoch(&self, member: &MemberSpan) -> Result<u64, EventRule> {
+        let value = (member.kind == Kind::Number).then(|| self.parse_integer(member)).flatten();
         value.and_then(|value| u64::try_from(value).ok()).ok_or(POSITION)
     }
 
-    fn integer(&self, member: &MemberSpan) -> Option<i64> {
+    fn parse_integer(&self, member: &MemberSpan) -> Option<i64> {
         json::integer(self.resolve(self.raw_span(member.value_start, member.value_end)))
     }
 
     /// Returns the text of a string member. Fails with `rule` if the member is not a string.
     #[inline(always)]
-    fn string(&mut self, member: &MemberSpan, rule: EventRule) -> Result<Span, EventRule> {
+    fn read_string(&mut self, member: &MemberSpan, rule: EventRule) -> Result<Span, EventRule> {
         if member.kind != Kind::String {
             return Err(rule);
         }
@@ -473,18 +480,18 @@ impl AttributeReader<'_> {
     #[inline(always)]
     fn unescape(&mut self, escaped: Span) -> Result<Span, EventRule> {
         let start = self.text.len();
-        json::unescape_into(escaped.of(self.raw, ""), self.text).map_err(|_| LONE_SURROGATE)?;
+        json::unescape_into(escaped.resolve(self.raw, ""), self.text).map_err(|_| LONE_SURROGATE)?;
         Ok(Span { start: start as u32, len: (self.text.len() - start) as u32, unescaped: true })
     }
 
     #[inline(always)]
     fn resolve(&self, span: Span) -> &str {
-        span.of(self.raw, self.text)
+        span.resolve(self.raw, self.text)
     }
 
     /// Returns a member's name as written, truncated for an error message.
     #[cold]
-    fn shown_name(&self, member: &MemberSpan) -> Cow<'static, str> {
+    fn name_for_error(&self, member: &MemberSpan) -> Cow<'static, str> {
         let name = self.resolve(self.raw_span(member.name_start, member.name_end));
         match name.char_indices().nth(NAME_SHOWN_MAX) {
             Some((end, _)) => format!("{}…", &name[..end]).into(),
@@ -494,24 +501,28 @@ impl AttributeReader<'_> {
 
     /// Builds the error for an invalid object: `Undotted` if its `type` has no dot, or else `Invalid` with its `id`.
     #[cold]
-    fn event_fault(&self, members: &[MemberSpan], (attribute, rule): RuleFault) -> EventFault {
+    fn build_error(&self, members: &[MemberSpan], (attribute, rule): RuleViolation) -> EventError {
         let is_dotted = |kind: &str| match json::unescape(kind) {
             Ok(kind) => kind.contains('.'),
             Err(_) => kind.contains('.'),
         };
-        if !self.strings_named("type", members).next().flatten().is_some_and(is_dotted) {
-            return EventFault::Undotted;
+        if !self.string_values_for("type", members).next().flatten().is_some_and(is_dotted) {
+            return EventError::Undotted;
         }
-        let mut ids = self.strings_named("id", members);
+        let mut ids = self.string_values_for("id", members);
         let id = match (ids.next(), ids.next()) {
             (Some(Some(id)), None) if !id.is_empty() => json::unescape(id).ok().map(Cow::into_owned),
             _ => None,
         };
-        EventFault::Invalid { attribute, rule, id }
+        EventError::Invalid { attribute, rule, id }
     }
 
     /// Returns the raw string value of each member called `name`, or `None` for a value of another type.
-    fn strings_named<'m>(&'m self, name: &'m str, members: &'m [MemberSpan]) -> impl Iterator<Item = Option<&'m str>> {
+    fn string_values_for<'m>(
+        &'m self,
+        name: &'m str,
+        members: &'m [MemberSpan],
+    ) -> impl Iterator<Item = Option<&'m str>> {
         let named = move |member: &&MemberSpan| {
             let raw = self.resolve(self.raw_span(member.name_start, member.name_end));
             json::unescape(raw).is_ok_and(|unescaped| unescaped == name)

@@ -19,11 +19,11 @@ pub(in crate::relay) fn with_event<R>(members: &str, inspect: impl FnOnce(Event<
         }
     }
     text.push('}');
-    parsed(text.as_bytes(), inspect)
+    with_parsed_event(text.as_bytes(), inspect)
 }
 
 /// Parses `text` and calls `inspect` with the event.
-pub(in crate::relay) fn parsed<R>(text: &[u8], inspect: impl FnOnce(Event<'_>) -> R) -> R {
+pub(in crate::relay) fn with_parsed_event<R>(text: &[u8], inspect: impl FnOnce(Event<'_>) -> R) -> R {
     let mut parser = Parser::new(Fingerprinter::new());
     match parser.parse(text) {
         Ok(event) => inspect(event),

@@ -1,21 +1,21 @@
 //! Tests of event parsing and validation.
 
 use super::*;
-use crate::wire::json::JsonFaultKind;
+use crate::wire::json::JsonErrorKind;
 use proptest::prelude::*;
 
 fn parser() -> Parser {
     Parser::new(Fingerprinter::new())
 }
 
-fn batch_of(text: &str) -> Batch {
+fn parse_into_batch(text: &str) -> Batch {
     let mut batch = Batch::default();
     let mut parser = parser();
     batch.push(parser.parse(text.as_bytes()).unwrap_or_else(|fault| panic!("{fault}: {text}")));
     batch
 }
 
-fn fault(text: &str) -> EventFault {
+fn parse_error(text: &str) -> EventError {
     match parser().parse(text.as_bytes()) {
         Ok(_) => panic!("accepted: {text}"),
         Err(fault) => fault,
@@ -23,9 +23,9 @@ fn fault(text: &str) -> EventFault {
 }
 
 /// Returns the attribute for which the event is rejected.
-fn attribute_at_fault(text: &str) -> String {
-    match fault(text) {
-        EventFault::Invalid { attribute, .. } => attribute.into_owned(),
+fn rejected_attribute(text: &str) -> String {
+    match parse_error(text) {
+        EventError::Invalid { attribute, .. } => attribute.into_owned(),
         other => panic!("{other:?}: {text}"),
     }
 }
@@ -46,14 +46,14 @@ fn event_with(name: &str, value: &str) -> String {
     if !value.is_empty() {
         members.push((name, value));
     }
-    object(&members)
+    json_object(&members)
 }
 
-fn without(name: &str) -> String {
+fn event_without(name: &str) -> String {
     event_with(name, "")
 }
 
-fn object(members: &[(&str, &str)]) -> String {
+fn json_object(members: &[(&str, &str)]) -> String {
     let members: Vec<String> = members.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", members.join(","))
 }
@@ -61,7 +61,7 @@ fn object(members: &[(&str, &str)]) -> String {
 #[test]
 fn every_attribute_is_read() {
     let text = r#"{"aep":"0.1","id":"i","type":"tool.completed","time":"2026-07-03T10:00:00Z","source":"so","agent":"ag","session":"se","run":"ru","step":"st","subject":"su","cause":"ca","seq":9223372036854775807,"epoch":3,"traceparent":"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01","severity":"warning","capture":"full","data":{"seq":1},"zone":"eu","cost":-9223372036854775808,"ok":true,"bad":false,"empty":""}"#;
-    let batch = batch_of(text);
+    let batch = parse_into_batch(text);
     let event = batch.event(0);
     assert_eq!(event.raw(), text.as_bytes());
     assert_eq!((event.id(), event.kind(), event.source(), event.agent()), ("i", "tool.completed", "so", "ag"));
@@ -86,8 +86,8 @@ fn every_attribute_is_read() {
 }
 
 #[test]
-fn defaults() {
-    let batch = batch_of(&event_with("seq", "0"));
+fn omitted_attributes_get_their_defaults() {
+    let batch = parse_into_batch(&event_with("seq", "0"));
     let event = batch.event(0);
     assert_eq!((event.epoch(), event.severity(), event.capture()), (0, Severity::Info, Capture::Metadata));
     assert_eq!(event.attribute(Attribute::Run), None);
@@ -118,26 +118,26 @@ fn each_rule_accepts_valid_values_and_names_invalid_attributes() {
         ("zone", "-9223372036854775808", &["{}", "[]", "null", "1.5", "1e2", "9223372036854775808", "\"\\ud800\""]),
         ("abcdefghij0123456789", "\"\"", &["null"]),
     ] {
-        batch_of(&event_with(name, right));
+        parse_into_batch(&event_with(name, right));
         for wrong in wrong {
-            assert_eq!(attribute_at_fault(&event_with(name, wrong)), name, "{name}={wrong}");
+            assert_eq!(rejected_attribute(&event_with(name, wrong)), name, "{name}={wrong}");
         }
     }
     for name in ["", "Zone", "acme_ext", "a.b", "é", "abcdefghij0123456789x", "Seq", "a\\ud800"] {
-        assert_eq!(attribute_at_fault(&event_with(name, "1")), name, "the name is not a valid extension name");
+        assert_eq!(rejected_attribute(&event_with(name, "1")), name, "the name is not a valid extension name");
     }
 }
 
 #[test]
-fn required_attributes_are_required() {
+fn missing_required_attribute_is_rejected() {
     for name in ["aep", "id", "time", "source", "agent", "session", "seq"] {
-        assert_eq!(attribute_at_fault(&without(name)), name);
+        assert_eq!(rejected_attribute(&event_without(name)), name);
     }
-    assert_eq!(fault(&without("type")), EventFault::Undotted);
+    assert_eq!(parse_error(&event_without("type")), EventError::Undotted);
 }
 
 #[test]
-fn scopes_require_and_forbid() {
+fn each_scope_enforces_its_required_and_forbidden_attributes() {
     let event = |kind: &str, more: &[(&str, &str)]| {
         let kind = format!("\"{kind}\"");
         let mut members = vec![
@@ -149,7 +149,7 @@ fn scopes_require_and_forbid() {
             ("agent", r#""a""#),
         ];
         members.extend(more);
-        object(&members)
+        json_object(&members)
     };
     let (session, seq) = (("session", r#""s""#), ("seq", "1"));
     for (kind, scope) in [
@@ -160,19 +160,19 @@ fn scopes_require_and_forbid() {
         ("x.acme.control.restart", Scope::Command),
         ("attention.routed", Scope::Routed),
     ] {
-        assert_eq!(batch_of(&event(kind, &[session])).event(0).scope(), scope);
-        assert_eq!(attribute_at_fault(&event(kind, &[])), "session");
-        assert_eq!(attribute_at_fault(&event(kind, &[session, seq])), "seq");
+        assert_eq!(parse_into_batch(&event(kind, &[session])).event(0).scope(), scope);
+        assert_eq!(rejected_attribute(&event(kind, &[])), "session");
+        assert_eq!(rejected_attribute(&event(kind, &[session, seq])), "seq");
     }
     for kind in ["control.accepted", "control.rejected", "attention.requested", "x.acme.tool.used", "run.started"] {
-        assert_eq!(batch_of(&event(kind, &[session, seq])).event(0).scope(), Scope::Session);
-        assert_eq!(attribute_at_fault(&event(kind, &[seq])), "session");
-        assert_eq!(attribute_at_fault(&event(kind, &[session])), "seq");
+        assert_eq!(parse_into_batch(&event(kind, &[session, seq])).event(0).scope(), Scope::Session);
+        assert_eq!(rejected_attribute(&event(kind, &[seq])), "session");
+        assert_eq!(rejected_attribute(&event(kind, &[session])), "seq");
     }
-    let batch = batch_of(&event("agent.presence", &[("epoch", "1"), ("subject", r#""s""#)]));
+    let batch = parse_into_batch(&event("agent.presence", &[("epoch", "1"), ("subject", r#""s""#)]));
     assert_eq!((batch.event(0).scope(), batch.event(0).session()), (Scope::Agent, None));
     for forbidden in [session, seq, ("run", r#""r""#), ("step", r#""s""#)] {
-        assert_eq!(attribute_at_fault(&event("agent.presence", &[forbidden])), forbidden.0);
+        assert_eq!(rejected_attribute(&event("agent.presence", &[forbidden])), forbidden.0);
     }
 }
 
@@ -181,23 +181,23 @@ fn repeated_members_are_refused_after_unescaping() {
     for repeated in [r#","id":"i1""#, r#","\u0069d":"i2""#, r#","data":{},"data":{}"#, r#","zone":1,"zone":1"#] {
         let mut text = event_with("seq", "1");
         text.insert_str(text.len() - 1, repeated);
-        assert!(matches!(fault(&text), EventFault::Invalid { rule: "must not be repeated", .. }), "{text}");
+        assert!(matches!(parse_error(&text), EventError::Invalid { rule: "must not be repeated", .. }), "{text}");
     }
     // Many extension attributes, the repeated one written in two ways, far apart.
     let mut text = event_with("seq", "1");
     let many: String = (0..1000).map(|number| format!(",\"z{number}\":{number}")).collect();
     text.insert_str(text.len() - 1, &many);
-    assert_eq!(batch_of(&text).event(0).extension("z999"), Some(Scalar::Integer(999)));
+    assert_eq!(parse_into_batch(&text).event(0).extension("z999"), Some(Scalar::Integer(999)));
     text.insert_str(text.len() - 1, r#","\u007a500":1"#);
-    assert_eq!(attribute_at_fault(&text), "z500");
+    assert_eq!(rejected_attribute(&text), "z500");
     // Members inside `data` are not checked.
-    batch_of(&event_with("data", r#"{"a":1,"a":2,"\ud800":"\ud800"}"#));
+    parse_into_batch(&event_with("data", r#"{"a":1,"a":2,"\ud800":"\ud800"}"#));
 }
 
 #[test]
 fn escaped_names_and_values_are_unescaped() {
     let text = r#"{"\u0061ep":"\u0030.1","id":"\"q\"","t\u0079pe":"tool\u002ecompleted","time":"2026-07-03T10:00:00\u005a","source":"s","agent":"\u00e9","session":"a\nb","seq":1,"z\u006fne":"\t","severity":"\u0069nfo"}"#;
-    let batch = batch_of(text);
+    let batch = parse_into_batch(text);
     let event = batch.event(0);
     assert_eq!((event.id(), event.kind(), event.agent()), ("\"q\"", "tool.completed", "é"));
     assert_eq!(event.session(), Some("a\nb"));
@@ -254,38 +254,38 @@ fn numbers_in_data_keep_their_digits() {
         assert_eq!(parser.parse(text.as_bytes()).unwrap().raw(), text.as_bytes());
     }
     let text = event_with("zone", "9007199254740993");
-    assert_eq!(batch_of(&text).event(0).extension("zone"), Some(Scalar::Integer(9_007_199_254_740_993)));
+    assert_eq!(parse_into_batch(&text).event(0).extension("zone"), Some(Scalar::Integer(9_007_199_254_740_993)));
 }
 
 #[test]
-fn byte_order_mark_nul_utf8_and_depth_are_named() {
+fn errors_identify_byte_order_mark_nul_invalid_utf8_and_excess_depth() {
     let text = event_with("data", "{\"a\":\"@\"}");
     for (bytes, kind, word) in [
-        (format!("\u{feff}{text}").into_bytes(), JsonFaultKind::ByteOrderMark, "byte order mark"),
-        (text.replace('@', "\0").into_bytes(), JsonFaultKind::Nul, "NUL"),
-        (text.replace("\"@\"", "\0").into_bytes(), JsonFaultKind::Nul, "NUL"),
-        (format!("{text}\0").into_bytes(), JsonFaultKind::Nul, "NUL"),
-        (text.bytes().map(|b| if b == b'@' { 0xFF } else { b }).collect(), JsonFaultKind::InvalidUtf8, "UTF-8"),
-        (format!("{text}{text}").into_bytes(), JsonFaultKind::Trailing, "after"),
-        (b" ".to_vec(), JsonFaultKind::Empty, "no JSON value"),
+        (format!("\u{feff}{text}").into_bytes(), JsonErrorKind::ByteOrderMark, "byte order mark"),
+        (text.replace('@', "\0").into_bytes(), JsonErrorKind::Nul, "NUL"),
+        (text.replace("\"@\"", "\0").into_bytes(), JsonErrorKind::Nul, "NUL"),
+        (format!("{text}\0").into_bytes(), JsonErrorKind::Nul, "NUL"),
+        (text.bytes().map(|b| if b == b'@' { 0xFF } else { b }).collect(), JsonErrorKind::InvalidUtf8, "UTF-8"),
+        (format!("{text}{text}").into_bytes(), JsonErrorKind::Trailing, "after"),
+        (b" ".to_vec(), JsonErrorKind::Empty, "no JSON value"),
     ] {
         let mut parser = parser();
         let fault = parser.parse(&bytes).unwrap_err();
-        assert!(matches!(&fault, EventFault::Json(json) if json.kind == kind), "{fault:?}");
+        assert!(matches!(&fault, EventError::Json(json) if json.kind == kind), "{fault:?}");
         assert!(fault.to_string().contains(word), "{fault}");
     }
-    batch_of(&text.replace('@', "\\u0000"));
+    parse_into_batch(&text.replace('@', "\\u0000"));
     // The event itself is the first level.
     let deep = |levels: usize| event_with("data", &format!("{}1{}", "{\"a\":".repeat(levels), "}".repeat(levels)));
-    batch_of(&deep(127));
-    let fault = fault(&deep(128));
+    parse_into_batch(&deep(127));
+    let fault = parse_error(&deep(128));
     assert!(fault.to_string().starts_with("nesting deeper than 128"), "{fault}");
 }
 
 #[test]
 fn non_objects_and_undotted_types_have_distinct_errors() {
     for text in ["[]", "[{}]", "1", "\"tool.completed\"", "true", "null"] {
-        assert_eq!(fault(text), EventFault::NotAnObject, "{text}");
+        assert_eq!(parse_error(text), EventError::NotAnObject, "{text}");
     }
     for text in [
         "{}",
@@ -297,16 +297,16 @@ fn non_objects_and_undotted_types_have_distinct_errors() {
         r#"{"type":"ping","type":"tool.a"}"#,
         r#"{"type":"ping","t":1.5,"T":null}"#,
     ] {
-        assert_eq!(fault(text), EventFault::Undotted, "{text}");
+        assert_eq!(parse_error(text), EventError::Undotted, "{text}");
     }
-    assert!(fault(r#"{"type":"hello"}"#).to_string().starts_with("type: "));
+    assert!(parse_error(r#"{"type":"hello"}"#).to_string().starts_with("type: "));
     for text in [r#"{"type":"tool.a"}"#, r#"{"type":"."}"#, r#"{"type":"a\u002eb"}"#, r#"{"type":"tool.a\ud800"}"#] {
-        assert!(matches!(fault(text), EventFault::Invalid { .. }), "{text}");
+        assert!(matches!(parse_error(text), EventError::Invalid { .. }), "{text}");
     }
 }
 
 #[test]
-fn a_refused_event_keeps_its_id() {
+fn error_for_a_rejected_event_includes_its_id() {
     for (text, expected) in [
         (r#"{"type":"tool.a","id":"i1"}"#, Some("i1")),
         (r#"{"id":"\u0069","type":"nope.a"}"#, Some("i")),
@@ -317,7 +317,7 @@ fn a_refused_event_keeps_its_id() {
         (r#"{"type":"tool.a","id":"\ud800"}"#, None),
         (r#"{"type":"tool.a","id":"i1","id":"i2"}"#, None),
     ] {
-        let EventFault::Invalid { id, .. } = fault(text) else { panic!("{text}") };
+        let EventError::Invalid { id, .. } = parse_error(text) else { panic!("{text}") };
         assert_eq!(id.as_deref(), expected, "{text}");
     }
 }
@@ -325,7 +325,7 @@ fn a_refused_event_keeps_its_id() {
 #[test]
 fn errors_truncate_long_member_names() {
     let name = "é".repeat(100_000);
-    let fault = fault(&event_with(&name, "1"));
+    let fault = parse_error(&event_with(&name, "1"));
     assert!(fault.to_string().len() < 400, "{}", fault.to_string().len());
 }
 
@@ -334,17 +334,17 @@ fn every_truncated_event_is_a_json_error() {
     let text = event_with("data", "{\"a\":[1,\"\\u00e9€\",null]}");
     let mut parser = parser();
     for end in 0..text.len() {
-        assert!(matches!(parser.parse(&text.as_bytes()[..end]), Err(EventFault::Json(_))), "{end}");
+        assert!(matches!(parser.parse(&text.as_bytes()[..end]), Err(EventError::Json(_))), "{end}");
     }
 }
 
 #[test]
-fn a_batch_keeps_events_apart() {
+fn batched_events_keep_their_own_text_and_attributes() {
     let texts = [
         event_with("session", r#""a\nb""#),
         event_with("zone", r#""eu""#),
         event_with("zone", r#""\u0075s""#),
-        without("nothing"),
+        event_without("nothing"),
     ];
     let mut parser = parser();
     let mut batch = Batch::default();
@@ -369,7 +369,7 @@ fn a_batch_keeps_events_apart() {
 }
 
 #[test]
-fn fingerprints_follow_source_and_id_alone() {
+fn fingerprints_depend_only_on_source_and_id() {
     let mut parser = parser();
     let mut print = |text: String| parser.parse(text.as_bytes()).unwrap().fingerprint();
     let one = print(event_with("seq", "1"));
@@ -387,11 +387,11 @@ fn parser_buffers_shrink_after_a_huge_event() {
     assert_eq!(parser.parse(text.as_bytes()).unwrap().extensions().len(), 200_000);
     let small = event_with("seq", "1");
     parser.parse(small.as_bytes()).unwrap();
-    assert!(parser.kept_bytes() <= 4 << 20, "{}", parser.kept_bytes());
+    assert!(parser.capacity_bytes() <= 4 << 20, "{}", parser.capacity_bytes());
 }
 
 /// Generates events by changing members of a valid one, often to nearly valid values.
-fn noisy_event() -> impl Strategy<Value = String> {
+fn mutated_event() -> impl Strategy<Value = String> {
     let names = prop::sample::select(vec![
         "aep", "id", "type", "time", "source", "agent", "session", "run", "seq", "epoch", "severity", "capture",
         "data", "zone", "\\u0069d", "\\ud800", "Bad", "",
@@ -436,7 +436,7 @@ fn noisy_event() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn accepted_means_accepted_by_other_parsers_and_stable(text in noisy_event()) {
+    fn parser_agrees_with_serde_json_and_accepted_events_reparse_identically(text in mutated_event()) {
         let mut first = parser();
         let mut again = parser();
         match first.parse(text.as_bytes()) {
@@ -452,7 +452,7 @@ proptest! {
                 prop_assert!(copy.extensions().eq(event.extensions()));
             }
             // `IgnoredAny` checks neither UTF-8 nor depth, but these inputs are fine in both, so it must agree.
-            Err(EventFault::Json(_)) => {
+            Err(EventError::Json(_)) => {
                 prop_assert!(serde_json::from_slice::<serde::de::IgnoredAny>(text.as_bytes()).is_err());
             }
             Err(_) => {
@@ -463,10 +463,10 @@ proptest! {
 
     /// `simd-json` may reject more (wide numbers, lone surrogates), but never less.
     #[test]
-    fn json_accepted_by_simd_json_is_accepted(text in noisy_event()) {
+    fn json_accepted_by_simd_json_is_accepted(text in mutated_event()) {
         let mut scratch = text.clone().into_bytes();
         if simd_json::to_tape(&mut scratch).is_ok() {
-            prop_assert!(!matches!(parser().parse(text.as_bytes()), Err(EventFault::Json(_))), "{}", text);
+            prop_assert!(!matches!(parser().parse(text.as_bytes()), Err(EventError::Json(_))), "{}", text);
         }
     }
 

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use super::{CAPTURES_ALL, Filter, SEVERITIES_ALL, Scalars};
-use crate::relay::event::{Capture, Severity, loose};
+use crate::relay::event::{Capture, Severity, js_coercion};
 use crate::wire::json::{ObjectWriter, array, quoted};
 
 const SEVERITIES: [Severity; 6] =
@@ -16,21 +16,21 @@ impl fmt::Display for Filter {
         let mut object = ObjectWriter::with_capacity(64);
         if let Some(kinds) = &self.kinds {
             let prefixes = kinds.prefixes.iter().map(|prefix| quoted(&format!("{prefix}*")));
-            object.raw("type", &any_of(kinds.exact.iter().map(|kind| quoted(kind)).chain(prefixes)));
+            object.raw("type", &any_of_json(kinds.exact.iter().map(|kind| quoted(kind)).chain(prefixes)));
         }
         if self.severities != SEVERITIES_ALL {
             let allowed = SEVERITIES.iter().filter(|level| self.severities & 1 << **level as u8 != 0);
-            object.raw("severity", &any_of(allowed.map(|level| quoted(level.as_str()))));
+            object.raw("severity", &any_of_json(allowed.map(|level| quoted(level.as_str()))));
         }
         if self.captures != CAPTURES_ALL {
             let allowed = CAPTURES.iter().filter(|level| self.captures & 1 << **level as u8 != 0);
-            object.raw("capture", &any_of(allowed.map(|level| quoted(level.as_str()))));
+            object.raw("capture", &any_of_json(allowed.map(|level| quoted(level.as_str()))));
         }
         if let Some(epochs) = &self.epochs {
-            object.raw("epoch", &any_of(epochs.iter().map(|epoch| epoch.to_string().into_bytes())));
+            object.raw("epoch", &any_of_json(epochs.iter().map(|epoch| epoch.to_string().into_bytes())));
         }
         for (attribute, any) in &self.texts {
-            object.raw(attribute.as_str(), &any_of(any.iter().map(|text| scalar_json(text))));
+            object.raw(attribute.as_str(), &any_of_json(any.iter().map(|text| scalar_json(text))));
         }
         for (name, any) in &self.extensions {
             object.raw(name, &any.to_json());
@@ -43,17 +43,17 @@ impl Scalars {
     fn to_json(&self) -> Vec<u8> {
         let integers = self.integers.iter().map(|integer| integer.to_string().into_bytes());
         let booleans = self.booleans.iter().map(|boolean| boolean.to_string().into_bytes());
-        any_of(self.texts.iter().map(|text| scalar_json(text)).chain(integers).chain(booleans))
+        any_of_json(self.texts.iter().map(|text| scalar_json(text)).chain(integers).chain(booleans))
     }
 }
 
 /// Returns the JSON form of a filter's text, which may be the match key of a number or boolean.
 fn scalar_json(text: &str) -> Vec<u8> {
-    loose::scalar_of_key(text).map_or_else(|| quoted(text), Vec::from)
+    js_coercion::decode_match_key(text).map_or_else(|| quoted(text), Vec::from)
 }
 
 /// Returns a JSON array, or the value itself if there is only one.
-fn any_of(values: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
+fn any_of_json(values: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
     let values: Vec<Vec<u8>> = values.collect();
     match values.as_slice() {
         [only] => only.clone(),

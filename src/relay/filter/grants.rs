@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use super::{Filter, Kinds, Scalars, contains_text, parse};
+use super::{Filter, NamePatterns, Scalars, contains_text, parse};
 use crate::protocol::principal::Principal;
 use crate::relay::event::{Attribute, Capture, Event, Severity};
 use crate::wire::json::{Kind, Value};
@@ -29,7 +29,7 @@ pub(crate) struct ActivityGrants {
 }
 
 impl ActivityGrants {
-    pub(crate) fn of(principal: &Principal) -> &Self {
+    pub(crate) fn for_principal(principal: &Principal) -> &Self {
         static NOTHING: LazyLock<ActivityGrants> = LazyLock::new(ActivityGrants::default);
         principal.activity.downcast_ref::<Self>().unwrap_or_else(|| &NOTHING)
     }
@@ -46,9 +46,9 @@ impl ActivityGrants {
         self.publish.is_empty() && self.read.is_empty() && self.command.is_empty()
     }
 
-    /// Returns the list that decides, through [`GrantList::reveals`], which sessions the roster shows: those that
+    /// Returns the list that decides, through [`GrantList::may_reveal_session`], which sessions the roster shows: those that
     /// the token may read or command.
-    pub(crate) fn roster(&self) -> GrantList {
+    pub(crate) fn roster_grants(&self) -> GrantList {
         let commanded = self.command.0.iter().map(|entry| {
             // Rules on a command's type or levels do not limit which sessions it can target. If the entry has a session
             // rule, all its other rules are ignored too.
@@ -79,7 +79,7 @@ pub struct GrantList(Arc<[GrantEntry]>);
 pub(super) struct GrantEntry {
     /// The allowed session names and prefixes. They are kept out of [`Filter`], so that subscriptions, which cannot
     /// have prefixes, do not pay for checking them.
-    pub(super) sessions: Option<Kinds>,
+    pub(super) sessions: Option<NamePatterns>,
     /// The rules for all other attributes.
     pub(super) filter: Filter,
     ceiling: Capture,
@@ -122,30 +122,30 @@ impl GrantList {
     }
 
     pub(crate) fn allows(&self, event: &Event<'_>) -> bool {
-        self.ceiling(event).is_some()
+        self.capture_ceiling(event).is_some()
     }
 
     /// Returns the highest ceiling among the entries that match the event.
     #[inline(never)]
-    pub(crate) fn ceiling(&self, event: &Event<'_>) -> Option<Capture> {
+    pub(crate) fn capture_ceiling(&self, event: &Event<'_>) -> Option<Capture> {
         self.0.iter().filter(|entry| entry.matches(event)).map(|entry| entry.ceiling).max()
     }
 
     /// Returns whether an event of this session could match an entry.
-    pub(super) fn admits_session(&self, session: &str) -> bool {
+    pub(super) fn may_match_session(&self, session: &str) -> bool {
         self.0.iter().any(|entry| entry.sessions.as_ref().is_none_or(|any| any.contains(session)))
     }
 
     /// Returns whether an event of some session whose name begins with `prefix` could match an entry.
-    pub(crate) fn admits_prefix(&self, prefix: &str) -> bool {
-        self.admits_session(prefix)
+    pub(crate) fn may_match_prefix(&self, prefix: &str) -> bool {
+        self.may_match_session(prefix)
             || (self.0.iter().filter_map(|entry| entry.sessions.as_ref()))
                 .any(|any| any.exact().iter().chain(any.prefixes()).any(|name| name.starts_with(prefix)))
     }
 
     /// Returns whether the client may learn of a session without having received one of its events. An entry must
     /// match the session by name or prefix, or allow all of its events. `agent` is the session's agent, if known.
-    pub(crate) fn reveals(&self, session: &str, agent: Option<&str>) -> bool {
+    pub(crate) fn may_reveal_session(&self, session: &str, agent: Option<&str>) -> bool {
         self.0.iter().any(|GrantEntry { sessions, filter, .. }| {
             let agents = filter.texts(Attribute::Agent);
             let is_agent = agents.is_none_or(|any| agent.is_some_and(|agent| contains_text(any, agent)));
@@ -180,7 +180,7 @@ impl GrantList {
     }
 
     pub(super) fn footprint(&self) -> usize {
-        let sessions = |any: &Option<Kinds>| size_of_val(any) + any.as_ref().map_or(0, Kinds::footprint);
+        let sessions = |any: &Option<NamePatterns>| size_of_val(any) + any.as_ref().map_or(0, NamePatterns::footprint);
         self.filters().map(Filter::footprint).chain(self.0.iter().map(|entry| sessions(&entry.sessions))).sum()
     }
 
@@ -216,7 +216,7 @@ impl GrantEntry {
 
     /// Parses a filter, and refuses the mistakes that a subscription's filter tolerates.
     fn parse_filter(value: Value<'_>) -> Result<Self, String> {
-        let (sessions, filter) = parse::grant(value, SCALARS_MAX).map_err(|fault| fault.to_string())?;
+        let (sessions, filter) = parse::parse_grant_filter(value, SCALARS_MAX).map_err(|fault| fault.to_string())?;
         let has_unknown = |name, is_level: fn(&str) -> bool| {
             let list = value.member(name).filter(|list| list.kind == Kind::Array);
             list.is_some_and(|list| list.elements().any(|level| !level.string().is_some_and(|level| is_level(&level))))
@@ -236,36 +236,39 @@ impl GrantEntry {
         self.sessions.as_ref().is_none_or(|any| event.session().is_some_and(|session| any.contains(session)))
             && self.filter.matches(event)
             // Lenient validation reads an invalid epoch as a number, which must not satisfy a grant.
-            && (self.filter.epochs.is_none() || event.conforms())
+            && (self.filter.epochs.is_none() || event.is_strictly_valid())
     }
 
     fn covers(&self, narrow: &Self) -> bool {
         self.ceiling >= narrow.ceiling
             && self.sessions.as_ref().is_none_or(|any| narrow.sessions.as_ref().is_some_and(|some| any.covers(some)))
-            && covers(&self.filter, &narrow.filter)
+            && filter_covers(&self.filter, &narrow.filter)
     }
 }
 
 /// Returns whether every event that matches `narrow` also matches `wide`.
-fn covers(wide: &Filter, narrow: &Filter) -> bool {
+fn filter_covers(wide: &Filter, narrow: &Filter) -> bool {
     covers_ignoring_texts(wide, narrow)
-        && wide.texts.iter().all(|(attribute, any)| narrow.texts(*attribute).is_some_and(|some| includes(any, some)))
+        && wide
+            .texts
+            .iter()
+            .all(|(attribute, any)| narrow.texts(*attribute).is_some_and(|some| contains_all(any, some)))
 }
 
 fn covers_ignoring_texts(wide: &Filter, narrow: &Filter) -> bool {
     let scalars = |any: &Scalars, some: &Scalars| {
-        includes(&any.texts, &some.texts)
-            && includes(&any.integers, &some.integers)
-            && includes(&any.booleans, &some.booleans)
+        contains_all(&any.texts, &some.texts)
+            && contains_all(&any.integers, &some.integers)
+            && contains_all(&any.booleans, &some.booleans)
     };
     narrow.severities & !wide.severities == 0
         && narrow.captures & !wide.captures == 0
-        && wide.epochs.as_ref().is_none_or(|any| narrow.epochs.as_ref().is_some_and(|some| includes(any, some)))
+        && wide.epochs.as_ref().is_none_or(|any| narrow.epochs.as_ref().is_some_and(|some| contains_all(any, some)))
         && wide.kinds().is_none_or(|any| narrow.kinds().is_some_and(|some| any.covers(some)))
         && wide.extensions().all(|(name, any)| narrow.extensions().any(|(own, some)| own == name && scalars(any, some)))
 }
 
-fn includes<T: Ord>(ascending: &[T], values: &[T]) -> bool {
+fn contains_all<T: Ord>(ascending: &[T], values: &[T]) -> bool {
     values.iter().all(|value| ascending.binary_search(value).is_ok())
 }
 
@@ -273,7 +276,7 @@ fn includes<T: Ord>(ascending: &[T], values: &[T]) -> bool {
 mod tests {
     use super::*;
 
-    fn list(filter: &str) -> GrantList {
+    fn parse_grant_list(filter: &str) -> GrantList {
         GrantList::parse_filters(crate::wire::json::scan(format!("[{filter}]").as_bytes()).unwrap().root).unwrap()
     }
 
@@ -294,7 +297,11 @@ mod tests {
             (r#"{"team":[true,false]}"#, r#"{"team":true}"#),
         ] {
             for (wide, narrow) in [(wide, narrow), ("{}", wide)] {
-                assert!(list(wide).covers(&list(narrow)) && !list(narrow).covers(&list(wide)), "{wide} {narrow}");
+                assert!(
+                    parse_grant_list(wide).covers(&parse_grant_list(narrow))
+                        && !parse_grant_list(narrow).covers(&parse_grant_list(wide)),
+                    "{wide} {narrow}"
+                );
             }
         }
     }
@@ -308,8 +315,9 @@ mod tests {
             (r#"{"session":"t*"}"#, [false; 2]),
             (r#"{"team":"x"}"#, [false; 2]),
         ] {
-            let roster = ActivityGrants { command: list(filter), ..ActivityGrants::default() }.roster();
-            assert_eq!(["a", "b"].map(|agent| roster.reveals("s", Some(agent))), expected, "{filter}");
+            let roster =
+                ActivityGrants { command: parse_grant_list(filter), ..ActivityGrants::default() }.roster_grants();
+            assert_eq!(["a", "b"].map(|agent| roster.may_reveal_session("s", Some(agent))), expected, "{filter}");
         }
     }
 
@@ -327,7 +335,7 @@ mod tests {
             (r#"{"type":"agent.*"}"#, [false; 3]),
         ] {
             assert_eq!(
-                [Some("a"), Some("b"), None].map(|agent| list(filter).reveals("s", agent)),
+                [Some("a"), Some("b"), None].map(|agent| parse_grant_list(filter).may_reveal_session("s", agent)),
                 expected,
                 "{filter}"
             );

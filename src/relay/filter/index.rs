@@ -3,7 +3,7 @@
 //! Each filter is indexed by the most selective attribute it restricts: one of `INDEXED_ATTRIBUTES`, then an extension
 //! attribute, then `type`. Any other filter is a candidate for every event. A filter is indexed under each listed
 //! value, but found at most once per event: an event has one value per attribute, and a canonical
-//! [`Kinds`](super::Kinds) covers a type at most once. An event costs one lookup per attribute in use, plus its
+//! [`NamePatterns`](super::NamePatterns) covers a type at most once. An event costs one lookup per attribute in use, plus its
 //! candidates.
 //!
 //! Entries are reference-counted, so a (filter, target) pair stays until it is removed as often as it was inserted.
@@ -17,7 +17,7 @@ mod prefixes;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::base::buckets::{Bucket, Buckets, Change, PrefixBuckets, shrink};
+use crate::base::buckets::{Bucket, Buckets, PrefixBuckets, RefCountChange, shrink_if_sparse};
 use crate::base::footprint;
 use crate::relay::filter::grants::{GrantEntry, GrantList};
 
@@ -63,7 +63,7 @@ struct ExtensionTable<T> {
 impl<T: Copy + Ord> Index<T> {
     /// Adds `target` under `filter`'s most selective attribute, or increments its count.
     pub fn insert(&mut self, filter: &Filter, target: T) {
-        self.change(filter, target, Change::Insert);
+        self.update_filter(filter, target, RefCountChange::Insert);
     }
 
     /// Returns the bytes that a filter's index entries use, excluding the strings shared with the filter.
@@ -85,111 +85,117 @@ impl<T: Copy + Ord> Index<T> {
         }
         if let Some((_, any)) = filter.extensions().next() {
             let values = any.texts().len() + any.integers().len() + any.booleans().len();
-            return footprint::table_entry::<(Arc<str>, ExtensionTable<T>)>() + values * entry;
+            return footprint::table_entry_bytes::<(Arc<str>, ExtensionTable<T>)>() + values * entry;
         }
         match filter.kinds() {
             Some(kinds) => (kinds.exact().len() + kinds.prefixes().len()) * entry,
-            None => footprint::item::<(T, u32)>(),
+            None => footprint::collection_item_bytes::<(T, u32)>(),
         }
     }
 
     /// Reverses one insertion of this filter and target, if there is one.
     pub fn remove(&mut self, filter: &Filter, target: T) {
-        self.change(filter, target, Change::Remove);
+        self.update_filter(filter, target, RefCountChange::Remove);
     }
 
     /// Inserts or removes an owner's part of a filter: the named sessions that it `owns`, or else the whole filter.
-    pub(crate) fn change_owned(&mut self, filter: &Filter, owns: impl Fn(&str) -> bool, target: T, change: Change) {
-        let Some(names) = filter.named_sessions() else { return self.change(filter, target, change) };
+    pub(crate) fn update_for_owner(
+        &mut self,
+        filter: &Filter,
+        owns: impl Fn(&str) -> bool,
+        target: T,
+        change: RefCountChange,
+    ) {
+        let Some(names) = filter.named_sessions() else { return self.update_filter(filter, target, change) };
         let [by_session, ..] = &mut self.attributes;
-        names.filter(|name| owns(name)).for_each(|name| by_session.change(name, target, change));
+        names.filter(|name| owns(name)).for_each(|name| by_session.update_ref_count(name, target, change));
     }
 
-    /// Returns the bytes that [`Index::change_owned`] uses for a filter on all of `cores` owners together.
+    /// Returns the bytes that [`Index::update_for_owner`] uses for a filter on all of `cores` owners together.
     pub(crate) fn owned_footprint(filter: &Filter, cores: usize) -> usize {
         let entry = Buckets::<Arc<str>, T>::entry_footprint();
         filter.named_sessions().map_or_else(|| cores * Self::footprint(filter), |names| names.count() * entry)
     }
 
-    fn change(&mut self, filter: &Filter, target: T, change: Change) {
+    fn update_filter(&mut self, filter: &Filter, target: T, change: RefCountChange) {
         if filter.is_unsatisfiable() {
             return;
         }
         if let Some(grants) = selective_grants(filter) {
-            return grants.entries().iter().for_each(|grant| self.change_grant(grant, target, change));
+            return grants.entries().iter().for_each(|grant| self.update_grant(grant, target, change));
         }
         for (attribute, table) in INDEXED_ATTRIBUTES.into_iter().zip(&mut self.attributes) {
             if let Some(any) = filter.texts(attribute) {
                 for value in any {
-                    table.change(value, target, change);
+                    table.update_ref_count(value, target, change);
                 }
                 return;
             }
         }
         if let Some((name, any)) = filter.extensions().next() {
-            return self.change_extension(name, any, target, change);
+            return self.update_extension(name, any, target, change);
         }
         let Some(kinds) = filter.kinds() else {
-            return self.everything.change(target, change);
+            return self.everything.update_ref_count(target, change);
         };
         for kind in kinds.exact() {
-            self.kinds.change(kind, target, change);
+            self.kinds.update_ref_count(kind, target, change);
         }
         for prefix in kinds.prefixes() {
-            self.prefixes.change(prefix, target, change);
+            self.prefixes.update_ref_count(prefix, target, change);
         }
     }
 
-    fn change_grant(&mut self, grant: &GrantEntry, target: T, change: Change) {
-        let Some(sessions) = &grant.sessions else { return self.change(&grant.filter, target, change) };
+    fn update_grant(&mut self, grant: &GrantEntry, target: T, change: RefCountChange) {
+        let Some(sessions) = &grant.sessions else { return self.update_filter(&grant.filter, target, change) };
         let [by_session, ..] = &mut self.attributes;
         for name in sessions.exact() {
-            by_session.change(name, target, change);
+            by_session.update_ref_count(name, target, change);
         }
         for prefix in sessions.prefixes() {
-            self.session_prefixes.change(prefix, target, change);
+            self.session_prefixes.insert_or_remove(prefix, target, change);
         }
     }
 
-    fn change_extension(&mut self, name: &Arc<str>, any: &Scalars, target: T, change: Change) {
+    fn update_extension(&mut self, name: &Arc<str>, any: &Scalars, target: T, change: RefCountChange) {
         let table = match change {
-            Change::Insert => self.extensions.entry(Arc::clone(name)).or_default(),
-            Change::Remove => match self.extensions.get_mut(name) {
+            RefCountChange::Insert => self.extensions.entry(Arc::clone(name)).or_default(),
+            RefCountChange::Remove => match self.extensions.get_mut(name) {
                 Some(table) => table,
                 None => return,
             },
         };
-        table.change(any, target, change);
+        table.insert_or_remove(any, target, change);
         if table.is_empty() {
             self.extensions.remove(name);
-            shrink(&mut self.extensions);
+            shrink_if_sparse(&mut self.extensions);
         }
     }
 
     /// Calls `found` with the target of every entry whose key matches the event.
     pub fn candidates(&self, event: &Event<'_>, found: &mut impl FnMut(T)) {
-        self.everything.each(found);
+        self.everything.for_each_target(found);
         for (attribute, table) in INDEXED_ATTRIBUTES.into_iter().zip(&self.attributes) {
             if !table.is_empty()
                 && let Some(value) = event.attribute(attribute)
             {
-                table.each(value, found);
+                table.for_each_target(value, found);
             }
         }
         if !self.session_prefixes.is_empty()
             && let Some(session) = event.session()
         {
-            self.session_prefixes.each_prefix_of(session, found);
+            self.session_prefixes.for_each_matching_target(session, found);
         }
         if !self.extensions.is_empty() {
             for (name, value) in event.extensions() {
                 if let Some(table) = self.extensions.get(name) {
-                    table.each(value, found);
+                    table.for_each_target(value, found);
                 }
             }
         }
-        self.kinds.each(event.kind(), found);
-        self.prefixes.each_prefix_of(event.kind(), found);
+        self.kinds.for_each_target(event.kind(), found);
+        self.prefixes.for_each_prefix_match(event.kind(), found);
     }
 
     /// Returns whether the index has no entries.
@@ -209,23 +215,23 @@ impl<T: Copy + Ord> ExtensionTable<T> {
         self.texts.is_empty() && self.integers.is_empty() && self.booleans.is_empty()
     }
 
-    fn each(&self, value: Scalar<'_>, found: &mut impl FnMut(T)) {
+    fn for_each_target(&self, value: Scalar<'_>, found: &mut impl FnMut(T)) {
         match value {
-            Scalar::Text(text) => self.texts.each(text, found),
-            Scalar::Integer(integer) => self.integers.each(&integer, found),
-            Scalar::Boolean(boolean) => self.booleans.each(&boolean, found),
+            Scalar::Text(text) => self.texts.for_each_target(text, found),
+            Scalar::Integer(integer) => self.integers.for_each_target(&integer, found),
+            Scalar::Boolean(boolean) => self.booleans.for_each_target(&boolean, found),
         }
     }
 
-    fn change(&mut self, any: &Scalars, target: T, change: Change) {
+    fn insert_or_remove(&mut self, any: &Scalars, target: T, change: RefCountChange) {
         for text in any.texts() {
-            self.texts.change(text, target, change);
+            self.texts.update_ref_count(text, target, change);
         }
         for integer in any.integers() {
-            self.integers.change(integer, target, change);
+            self.integers.update_ref_count(integer, target, change);
         }
         for boolean in any.booleans() {
-            self.booleans.change(boolean, target, change);
+            self.booleans.update_ref_count(boolean, target, change);
         }
     }
 }

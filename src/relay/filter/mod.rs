@@ -3,7 +3,7 @@
 //!
 //! A [`Filter`] is canonical, so equivalent filters compare and hash as equal and can be interned:
 //! - Any-of lists are sorted and have no duplicates.
-//! - No prefix in [`Kinds`] covers another prefix or an exact name.
+//! - No prefix in [`NamePatterns`] covers another prefix or an exact name.
 //! - A level rule is the set of levels it allows.
 //! - All filters with a rule that no value satisfies are the same value.
 //!
@@ -13,8 +13,8 @@
 //! - An any-of list may mix scalar types. Values that the attribute cannot have match nothing.
 
 pub(crate) mod grants;
+pub(crate) mod group_match;
 pub mod index;
-pub(crate) mod partial;
 
 mod display;
 mod parse;
@@ -25,6 +25,7 @@ use self::grants::GrantList;
 use super::event::{Attribute, Capture, Event, Scalar};
 use crate::base::footprint;
 use crate::protocol::owners::{CoreMask, Owners};
+pub use crate::relay::compat::filter::*;
 use crate::wire::json::{self, Value};
 
 /// The set of all severities, one bit each.
@@ -34,7 +35,7 @@ const CAPTURES_ALL: u8 = 0b1111;
 
 /// The reason why a filter was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FilterFault {
+pub enum FilterError {
     /// `invalid-filter`, with a message that names the key and the rule it violates.
     Invalid(String),
     /// `limit-exceeded`: more scalars than `max`.
@@ -44,7 +45,7 @@ pub enum FilterFault {
     },
 }
 
-impl std::fmt::Display for FilterFault {
+impl std::fmt::Display for FilterError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Invalid(detail) => f.write_str(detail),
@@ -54,7 +55,7 @@ impl std::fmt::Display for FilterFault {
 }
 
 /// An any-of list of strings, shared with the indexes that contain the filter.
-type Texts = Box<[Arc<str>]>;
+type StringList = Box<[Arc<str>]>;
 
 /// A conjunction of rules on envelope attributes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -64,9 +65,9 @@ pub struct Filter {
     /// The allowed capture levels, as bits `Capture as u8`.
     captures: u8,
     epochs: Option<Box<[u64]>>,
-    kinds: Option<Kinds>,
+    kinds: Option<NamePatterns>,
     /// At most one entry per attribute, in declaration order. `type` is in `kinds` instead.
-    texts: Box<[(Attribute, Texts)]>,
+    texts: Box<[(Attribute, StringList)]>,
     /// Sorted by name.
     extensions: Box<[(Arc<str>, Scalars)]>,
     /// The subscriber's read grants. An event must also match one of them.
@@ -75,16 +76,16 @@ pub struct Filter {
 
 /// An any-of list of names and prefixes: a filter's rule for `type`, or a grant's rule for `session`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct Kinds {
-    exact: Texts,
+pub struct NamePatterns {
+    exact: StringList,
     /// A prefix of a type includes its trailing dot.
-    prefixes: Texts,
+    prefixes: StringList,
 }
 
 /// An any-of list on an extension attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Scalars {
-    texts: Texts,
+    texts: StringList,
     integers: Box<[i64]>,
     booleans: Box<[bool]>,
 }
@@ -118,13 +119,13 @@ impl Filter {
     /// Parses a filter from JSON text.
     ///
     /// # Errors
-    /// The first error in the text: [`FilterFault::Invalid`] for invalid JSON or an invalid rule, or
-    /// [`FilterFault::TooManyScalars`] for more than `scalars_max` values.
-    pub fn parse(text: &[u8], scalars_max: usize) -> Result<Self, FilterFault> {
+    /// The first error in the text: [`FilterError::Invalid`] for invalid JSON or an invalid rule, or
+    /// [`FilterError::TooManyScalars`] for more than `scalars_max` values.
+    pub fn parse(text: &[u8], scalars_max: usize) -> Result<Self, FilterError> {
         let document = json::scan(text).map_err(|fault| match text.trim_ascii_start().first() {
             // The text does not start like an object, so the JSON error would not help.
-            Some(b'!'..=b'z') => FilterFault::Invalid(parse::NOT_AN_OBJECT.into()),
-            _ => FilterFault::Invalid(format!("filter: {fault}")),
+            Some(b'!'..=b'z') => FilterError::Invalid(parse::NOT_AN_OBJECT.into()),
+            _ => FilterError::Invalid(format!("filter: {fault}")),
         })?;
         Self::from_value(document.root, scalars_max)
     }
@@ -133,8 +134,8 @@ impl Filter {
     ///
     /// # Errors
     /// As for [`Filter::parse`].
-    pub fn from_value(value: Value<'_>, scalars_max: usize) -> Result<Self, FilterFault> {
-        parse::filter(value, scalars_max)
+    pub fn from_value(value: Value<'_>, scalars_max: usize) -> Result<Self, FilterError> {
+        parse::parse_filter(value, scalars_max)
     }
 
     /// Returns whether `event` satisfies every rule.
@@ -154,8 +155,8 @@ impl Filter {
 
     /// Lowers a subscription's ceiling to what its grants allow for a matching event.
     #[inline]
-    pub(crate) fn ceiling(&self, event: &Event<'_>, asked: Capture) -> Capture {
-        self.grants.as_ref().map_or(asked, |grants| grants.ceiling(event).unwrap_or(Capture::None).min(asked))
+    pub(crate) fn granted_ceiling(&self, event: &Event<'_>, asked: Capture) -> Capture {
+        self.grants.as_ref().map_or(asked, |grants| grants.capture_ceiling(event).unwrap_or(Capture::None).min(asked))
     }
 
     pub(crate) fn grants(&self) -> Option<&GrantList> {
@@ -172,7 +173,7 @@ impl Filter {
     #[must_use]
     pub fn admits_session(&self, session: &str) -> bool {
         self.texts(Attribute::Session).is_none_or(|any| contains_text(any, session))
-            && self.grants.as_ref().is_none_or(|grants| grants.admits_session(session))
+            && self.grants.as_ref().is_none_or(|grants| grants.may_match_session(session))
     }
 
     /// Returns the only sessions whose events can match, if the filter or else all of its grants name them. A name may
@@ -181,18 +182,18 @@ impl Filter {
         let own = self.texts(Attribute::Session);
         let granted = if own.is_some() { &[] } else { self.grants.as_ref()?.entries() };
         let lists = granted.iter().map(|grant| grant.sessions.as_ref().filter(|any| any.prefixes.is_empty()));
-        let names = own.unwrap_or_default().iter().chain(lists.clone().flatten().flat_map(Kinds::exact));
+        let names = own.unwrap_or_default().iter().chain(lists.clone().flatten().flat_map(NamePatterns::exact));
         lists.clone().all(|any| any.is_some()).then_some(names)
     }
 
     /// Returns the owners whose events can match.
-    pub(crate) fn owners(&self, owners: &Owners) -> CoreMask {
+    pub(crate) fn matching_owners(&self, owners: &Owners) -> CoreMask {
         let of_names = self.named_sessions().map(|names| names.map(|name| owners.owner_of(&**name)).collect());
         of_names.unwrap_or_else(|| CoreMask::all(owners.cores()))
     }
 
     /// Returns the most owners whose events can match, however sessions are assigned to `cores` cores.
-    pub(crate) fn owners_max(&self, cores: usize) -> usize {
+    pub(crate) fn matching_owners_max(&self, cores: usize) -> usize {
         self.named_sessions().map_or(cores, |names| names.take(cores).count())
     }
 
@@ -204,7 +205,7 @@ impl Filter {
 
     /// Returns the rule for `type`, if any.
     #[must_use]
-    pub fn kinds(&self) -> Option<&Kinds> {
+    pub fn kinds(&self) -> Option<&NamePatterns> {
         self.kinds.as_ref()
     }
 
@@ -216,14 +217,14 @@ impl Filter {
     /// Returns the filter's memory usage in bytes when it is stored in an `Arc`.
     #[must_use]
     pub fn footprint(&self) -> usize {
-        let kinds = self.kinds.as_ref().map_or(0, Kinds::footprint);
+        let kinds = self.kinds.as_ref().map_or(0, NamePatterns::footprint);
         let texts: usize = self.texts.iter().map(|(_, any)| texts_footprint(any)).sum();
         let extensions: usize =
-            self.extensions.iter().map(|(name, any)| footprint::text(name.len()) + any.footprint()).sum();
-        footprint::allocation(2 * size_of::<usize>() + size_of::<Self>())
-            + self.epochs.as_ref().map_or(0, |epochs| footprint::allocation(size_of_val(&**epochs)))
-            + footprint::allocation(size_of_val(&*self.texts))
-            + footprint::allocation(size_of_val(&*self.extensions))
+            self.extensions.iter().map(|(name, any)| footprint::arc_str_bytes(name.len()) + any.footprint()).sum();
+        footprint::allocation_bytes(2 * size_of::<usize>() + size_of::<Self>())
+            + self.epochs.as_ref().map_or(0, |epochs| footprint::allocation_bytes(size_of_val(&**epochs)))
+            + footprint::allocation_bytes(size_of_val(&*self.texts))
+            + footprint::allocation_bytes(size_of_val(&*self.extensions))
             + kinds
             + texts
             + extensions
@@ -231,7 +232,7 @@ impl Filter {
     }
 }
 
-impl Kinds {
+impl NamePatterns {
     /// Puts the lists into canonical form.
     fn new(exact: Vec<Arc<str>>, prefixes: Vec<Arc<str>>) -> Self {
         let mut prefixes = prefixes;
@@ -299,8 +300,8 @@ impl Scalars {
 
     fn footprint(&self) -> usize {
         texts_footprint(&self.texts)
-            + footprint::allocation(size_of_val(&*self.integers))
-            + footprint::allocation(size_of_val(&*self.booleans))
+            + footprint::allocation_bytes(size_of_val(&*self.integers))
+            + footprint::allocation_bytes(size_of_val(&*self.booleans))
     }
 
     /// Returns the allowed strings.
@@ -330,7 +331,8 @@ fn sorted_unique<V: Ord>(mut values: Vec<V>) -> Box<[V]> {
 }
 
 fn texts_footprint(any: &[Arc<str>]) -> usize {
-    footprint::allocation(size_of_val(any)) + any.iter().map(|text| footprint::text(text.len())).sum::<usize>()
+    footprint::allocation_bytes(size_of_val(any))
+        + any.iter().map(|text| footprint::arc_str_bytes(text.len())).sum::<usize>()
 }
 
 fn contains_text(any: &[Arc<str>], value: &str) -> bool {

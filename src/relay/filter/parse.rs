@@ -6,8 +6,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{CAPTURES_ALL, Filter, FilterFault, Kinds, SEVERITIES_ALL, Scalars, Texts, sorted_unique};
-use crate::relay::event::{ATTRIBUTES, Attribute, Capture, Severity, is_extension_name, loose};
+use super::{CAPTURES_ALL, Filter, FilterError, NamePatterns, SEVERITIES_ALL, Scalars, StringList, sorted_unique};
+use crate::relay::event::{ATTRIBUTES, Attribute, Capture, Severity, is_extension_name, js_coercion};
 use crate::wire::json::{self, Kind, Value};
 
 /// Maximum bytes of a filter key quoted in an error.
@@ -29,7 +29,7 @@ enum FilterKey {
 }
 
 impl FilterKey {
-    fn of(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "type" => Self::Type,
             "epoch" => Self::Epoch,
@@ -69,9 +69,9 @@ impl Literal<'_> {
     fn match_text(self) -> Arc<str> {
         match self {
             Self::Text(text) | Self::Exact(text) | Self::Prefix(text) => text.into(),
-            Self::Integer(integer) => loose::match_key(&integer.to_string()).into(),
-            Self::Boolean(boolean) => loose::match_key(&boolean.to_string()).into(),
-            Self::Number(number) => loose::match_key(number).into(),
+            Self::Integer(integer) => js_coercion::encode_match_key(&integer.to_string()).into(),
+            Self::Boolean(boolean) => js_coercion::encode_match_key(&boolean.to_string()).into(),
+            Self::Number(number) => js_coercion::encode_match_key(number).into(),
         }
     }
 }
@@ -85,8 +85,8 @@ struct ScalarBudget {
 }
 
 impl ScalarBudget {
-    fn take(&mut self) -> Result<(), FilterFault> {
-        self.left = self.left.checked_sub(1).ok_or(FilterFault::TooManyScalars { max: self.max })?;
+    fn take(&mut self) -> Result<(), FilterError> {
+        self.left = self.left.checked_sub(1).ok_or(FilterError::TooManyScalars { max: self.max })?;
         Ok(())
     }
 }
@@ -97,47 +97,51 @@ struct FilterBuilder {
     severities: Option<u8>,
     captures: Option<u8>,
     epochs: Option<Box<[u64]>>,
-    kinds: Option<Kinds>,
+    kinds: Option<NamePatterns>,
     /// A grant's rule for `session`. A subscription has that rule in `texts`.
-    sessions: Option<Kinds>,
-    texts: [Option<(Attribute, Texts)>; ATTRIBUTES],
+    sessions: Option<NamePatterns>,
+    texts: [Option<(Attribute, StringList)>; ATTRIBUTES],
     extensions: BTreeMap<Arc<str>, Scalars>,
 }
 
 /// Reads a subscription's filter.
-pub(super) fn filter(value: Value<'_>, scalars_max: usize) -> Result<Filter, FilterFault> {
-    read(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: false }).map(FilterBuilder::finish)
+pub(super) fn parse_filter(value: Value<'_>, scalars_max: usize) -> Result<Filter, FilterError> {
+    parse_rules(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: false }).map(FilterBuilder::finish)
 }
 
 /// Reads a grant's filter. Returns its rule for `session`, which may have prefixes, separately from the other rules.
-pub(super) fn grant(value: Value<'_>, scalars_max: usize) -> Result<(Option<Kinds>, Filter), FilterFault> {
-    let builder = read(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: true })?;
+pub(super) fn parse_grant_filter(
+    value: Value<'_>,
+    scalars_max: usize,
+) -> Result<(Option<NamePatterns>, Filter), FilterError> {
+    let builder = parse_rules(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: true })?;
     Ok((builder.sessions.clone(), builder.finish()))
 }
 
-fn read(value: Value<'_>, mut budget: ScalarBudget) -> Result<FilterBuilder, FilterFault> {
+fn parse_rules(value: Value<'_>, mut budget: ScalarBudget) -> Result<FilterBuilder, FilterError> {
     if value.kind != Kind::Object {
-        return Err(FilterFault::Invalid(NOT_AN_OBJECT.into()));
+        return Err(FilterError::Invalid(NOT_AN_OBJECT.into()));
     }
     let mut builder = FilterBuilder::default();
     for member in value.members() {
         let name = json::unescape(member.name)
-            .map_err(|_| FilterFault::Invalid("filter: a key contains invalid Unicode (a lone surrogate)".into()))?;
+            .map_err(|_| FilterError::Invalid("filter: a key contains invalid Unicode (a lone surrogate)".into()))?;
         builder.add(&name, member.value, &mut budget)?;
     }
     Ok(builder)
 }
 
 impl FilterBuilder {
-    fn add(&mut self, name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<(), FilterFault> {
-        let key = FilterKey::of(name).ok_or_else(|| invalid(name, "events cannot be filtered by this attribute"))?;
+    fn add(&mut self, name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<(), FilterError> {
+        let key = FilterKey::from_name(name)
+            .ok_or_else(|| invalid_key_error(name, "events cannot be filtered by this attribute"))?;
         let repeated = match key {
-            FilterKey::Type => self.kinds.replace(kinds(name, value, budget)?).is_some(),
+            FilterKey::Type => self.kinds.replace(parse_type_rule(name, value, budget)?).is_some(),
             FilterKey::Text(Attribute::Session) if budget.is_grant => {
-                self.sessions.replace(sessions(name, value, budget)?).is_some()
+                self.sessions.replace(parse_session_rule(name, value, budget)?).is_some()
             }
             FilterKey::Text(attribute) => {
-                let literals = scalars(name, value, budget)?.into_iter();
+                let literals = parse_scalar_list(name, value, budget)?.into_iter();
                 let any = match attribute {
                     Attribute::Run | Attribute::Step | Attribute::Subject | Attribute::Cause => {
                         literals.map(Literal::match_text).collect()
@@ -149,15 +153,19 @@ impl FilterBuilder {
                     None => false,
                 }
             }
-            FilterKey::Epoch => self.epochs.replace(epochs(name, value, budget)?).is_some(),
+            FilterKey::Epoch => self.epochs.replace(parse_epochs(name, value, budget)?).is_some(),
             FilterKey::Severity if value.kind == Kind::Object => {
-                self.severities.replace(severity_range(name, value, budget)?).is_some()
+                self.severities.replace(parse_severity_range(name, value, budget)?).is_some()
             }
-            FilterKey::Severity => self.severities.replace(levels(name, value, budget, severity_bit)?).is_some(),
-            FilterKey::Capture => self.captures.replace(levels(name, value, budget, capture_bit)?).is_some(),
-            FilterKey::Extension => self.extensions.insert(name.into(), any_scalars(name, value, budget)?).is_some(),
+            FilterKey::Severity => {
+                self.severities.replace(parse_level_set(name, value, budget, severity_bit)?).is_some()
+            }
+            FilterKey::Capture => self.captures.replace(parse_level_set(name, value, budget, capture_bit)?).is_some(),
+            FilterKey::Extension => {
+                self.extensions.insert(name.into(), parse_extension_rule(name, value, budget)?).is_some()
+            }
         };
-        if repeated { Err(invalid(name, "repeated key")) } else { Ok(()) }
+        if repeated { Err(invalid_key_error(name, "repeated key")) } else { Ok(()) }
     }
 
     fn finish(self) -> Filter {
@@ -165,8 +173,8 @@ impl FilterBuilder {
         let unsatisfiable = self.severities == Some(0)
             || self.captures == Some(0)
             || self.epochs.as_ref().is_some_and(|any| any.is_empty())
-            || self.kinds.as_ref().is_some_and(Kinds::is_empty)
-            || self.sessions.as_ref().is_some_and(Kinds::is_empty)
+            || self.kinds.as_ref().is_some_and(NamePatterns::is_empty)
+            || self.sessions.as_ref().is_some_and(NamePatterns::is_empty)
             || texts.iter().any(|(_, any)| any.is_empty())
             || self.extensions.values().any(Scalars::is_empty);
         if unsatisfiable {
@@ -185,46 +193,58 @@ impl FilterBuilder {
 }
 
 /// Reads a scalar, or a non-empty array of scalars.
-fn scalars<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result<Vec<Literal<'a>>, FilterFault> {
+fn parse_scalar_list<'a>(
+    name: &str,
+    value: Value<'a>,
+    budget: &mut ScalarBudget,
+) -> Result<Vec<Literal<'a>>, FilterError> {
     let mut any = Vec::new();
     if value.kind != Kind::Array {
-        any.push(scalar(name, value, budget)?);
+        any.push(parse_scalar(name, value, budget)?);
         return Ok(any);
     }
     for element in value.elements() {
-        any.push(scalar(name, element, budget)?);
+        any.push(parse_scalar(name, element, budget)?);
     }
-    if any.is_empty() { Err(invalid(name, "an array must not be empty")) } else { Ok(any) }
+    if any.is_empty() { Err(invalid_key_error(name, "an array must not be empty")) } else { Ok(any) }
 }
 
-fn scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result<Literal<'a>, FilterFault> {
+fn parse_scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result<Literal<'a>, FilterError> {
     budget.take()?;
     Ok(match value.kind {
         Kind::String => {
-            let text = loose::text(value).unwrap_or_default();
+            let text = js_coercion::string_text(value).unwrap_or_default();
             match text.find('*') {
                 Some(at) if budget.is_grant && name == "session" && at + 1 == text.len() => {
                     Literal::Prefix(text.trim_end_matches('*').to_owned().into())
                 }
-                Some(_) if budget.is_grant && name != "type" => return Err(invalid(name, GRANT_WILDCARD_RULE)),
+                Some(_) if budget.is_grant && name != "type" => {
+                    return Err(invalid_key_error(name, GRANT_WILDCARD_RULE));
+                }
                 Some(_) if name != "type" => {
-                    return Err(invalid(name, "the wildcard \"*\" is allowed only in a \"type\" filter"));
+                    return Err(invalid_key_error(name, "the wildcard \"*\" is allowed only in a \"type\" filter"));
                 }
                 _ => Literal::Text(text),
             }
         }
-        Kind::Number => loose::whole_number(value.text).map_or(Literal::Number(value.text), Literal::Integer),
+        Kind::Number => {
+            js_coercion::parse_whole_number(value.text).map_or(Literal::Number(value.text), Literal::Integer)
+        }
         Kind::True => Literal::Boolean(true),
         Kind::False => Literal::Boolean(false),
-        Kind::Null => return Err(invalid(name, "must not be null")),
-        Kind::Array => return Err(invalid(name, "a filter's array of values must not contain another array")),
-        Kind::Object if budget.is_grant => exact_or_prefix(name, value)?,
-        Kind::Object => return Err(invalid(name, "must be a string, a number, a boolean, or an array of them")),
+        Kind::Null => return Err(invalid_key_error(name, "must not be null")),
+        Kind::Array => {
+            return Err(invalid_key_error(name, "a filter's array of values must not contain another array"));
+        }
+        Kind::Object if budget.is_grant => parse_exact_or_prefix(name, value)?,
+        Kind::Object => {
+            return Err(invalid_key_error(name, "must be a string, a number, a boolean, or an array of them"));
+        }
     })
 }
 
 /// Reads `{"exact": text}` or `{"prefix": text}`, the forms in which a grant holds text that may contain `*`.
-fn exact_or_prefix<'a>(name: &str, value: Value<'a>) -> Result<Literal<'a>, FilterFault> {
+fn parse_exact_or_prefix<'a>(name: &str, value: Value<'a>) -> Result<Literal<'a>, FilterError> {
     let mut members = value.members();
     let only = members.next().filter(|_| members.next().is_none());
     // Text with a NUL could equal the match key of a number.
@@ -234,57 +254,57 @@ fn exact_or_prefix<'a>(name: &str, value: Value<'a>) -> Result<Literal<'a>, Filt
         Some(("prefix", text)) if name == "session" || (name == "type" && text.ends_with('.')) => {
             Ok(Literal::Prefix(text))
         }
-        Some(("prefix", _)) => Err(invalid(name, GRANT_WILDCARD_RULE)),
-        _ => Err(invalid(name, "an object must have one string member, named exact or prefix")),
+        Some(("prefix", _)) => Err(invalid_key_error(name, GRANT_WILDCARD_RULE)),
+        _ => Err(invalid_key_error(name, "an object must have one string member, named exact or prefix")),
     }
 }
 
-fn sessions(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Kinds, FilterFault> {
+fn parse_session_rule(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<NamePatterns, FilterError> {
     let (mut exact, mut prefixes) = (Vec::new(), Vec::new());
-    for literal in scalars(name, value, budget)? {
+    for literal in parse_scalar_list(name, value, budget)? {
         match literal {
             Literal::Prefix(prefix) => prefixes.push(prefix.into()),
             other => exact.extend(other.text()),
         }
     }
-    Ok(Kinds::new(exact, prefixes))
+    Ok(NamePatterns::new(exact, prefixes))
 }
 
-fn kinds(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Kinds, FilterFault> {
+fn parse_type_rule(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<NamePatterns, FilterError> {
     let (mut exact, mut prefixes) = (Vec::new(), Vec::new());
-    for literal in scalars(name, value, budget)? {
+    for literal in parse_scalar_list(name, value, budget)? {
         match literal {
             Literal::Text(pattern) if pattern.contains('*') => {
                 let rule = "a pattern must be a dotted prefix followed by \".*\", such as tool.*";
-                let prefix = pattern.strip_suffix('*').filter(|prefix| is_prefix(prefix));
-                prefixes.push(prefix.ok_or_else(|| invalid(name, rule))?.into());
+                let prefix = pattern.strip_suffix('*').filter(|prefix| is_type_prefix(prefix));
+                prefixes.push(prefix.ok_or_else(|| invalid_key_error(name, rule))?.into());
             }
             Literal::Prefix(prefix) => prefixes.push(prefix.into()),
             other => exact.extend(other.text()),
         }
     }
-    Ok(Kinds::new(exact, prefixes))
+    Ok(NamePatterns::new(exact, prefixes))
 }
 
 /// `([a-z0-9_-]+\.)+`
-fn is_prefix(text: &str) -> bool {
+fn is_type_prefix(text: &str) -> bool {
     let is_token = |token: &str| {
         !token.is_empty() && token.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
     };
     text.strip_suffix('.').is_some_and(|tokens| tokens.split('.').all(is_token))
 }
 
-fn epochs(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Box<[u64]>, FilterFault> {
-    let values = scalars(name, value, budget)?.into_iter().filter_map(|literal| match literal {
+fn parse_epochs(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Box<[u64]>, FilterError> {
+    let values = parse_scalar_list(name, value, budget)?.into_iter().filter_map(|literal| match literal {
         Literal::Integer(integer) => u64::try_from(integer).ok(),
         _ => None,
     });
     Ok(sorted_unique(values.collect()))
 }
 
-fn any_scalars(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Scalars, FilterFault> {
+fn parse_extension_rule(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Scalars, FilterError> {
     let (mut texts, mut integers, mut booleans) = (Vec::new(), Vec::new(), Vec::new());
-    for literal in scalars(name, value, budget)? {
+    for literal in parse_scalar_list(name, value, budget)? {
         match literal {
             Literal::Integer(integer) => integers.push(integer),
             Literal::Boolean(boolean) => booleans.push(boolean),
@@ -295,8 +315,13 @@ fn any_scalars(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Resul
 }
 
 /// Returns the bit set of the levels in a scalar or list. Unknown names are ignored.
-fn levels(name: &str, value: Value<'_>, budget: &mut ScalarBudget, bit: fn(&str) -> u8) -> Result<u8, FilterFault> {
-    let texts = scalars(name, value, budget)?.into_iter().filter_map(Literal::text);
+fn parse_level_set(
+    name: &str,
+    value: Value<'_>,
+    budget: &mut ScalarBudget,
+    bit: fn(&str) -> u8,
+) -> Result<u8, FilterError> {
+    let texts = parse_scalar_list(name, value, budget)?.into_iter().filter_map(Literal::text);
     Ok(texts.fold(0, |set, text| set | bit(&text)))
 }
 
@@ -309,29 +334,33 @@ fn capture_bit(text: &str) -> u8 {
 }
 
 /// Parses `{"gte": level}`, `{"lte": level}` or both into a bit set.
-fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<u8, FilterFault> {
+fn parse_severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<u8, FilterError> {
     let (mut gte, mut lte) = (None, None);
     for member in value.members() {
         budget.take()?;
-        let operator = json::unescape(member.name)
-            .map_err(|_| invalid(name, "a filter operator's name contains invalid Unicode (a lone surrogate)"))?;
+        let operator = json::unescape(member.name).map_err(|_| {
+            invalid_key_error(name, "a filter operator's name contains invalid Unicode (a lone surrogate)")
+        })?;
         let bound = match operator.as_ref() {
             "gte" => &mut gte,
             "lte" => &mut lte,
-            _ => return Err(invalid(name, "unknown operator; use \"gte\" or \"lte\"")),
+            _ => return Err(invalid_key_error(name, "unknown operator; use \"gte\" or \"lte\"")),
         };
         if member.value.kind != Kind::String {
-            return Err(invalid(name, "the value of gte or lte must be a severity name, such as \"warning\""));
+            return Err(invalid_key_error(
+                name,
+                "the value of gte or lte must be a severity name, such as \"warning\"",
+            ));
         }
-        let bit = severity_bit(&loose::text(member.value).unwrap_or_default());
+        let bit = severity_bit(&js_coercion::string_text(member.value).unwrap_or_default());
         if bit == 0 {
-            return Err(invalid(
+            return Err(invalid_key_error(
                 name,
                 "the value of gte or lte must be debug, info, notice, warning, error or critical",
             ));
         }
         if bound.replace(bit).is_some() {
-            return Err(invalid(name, "repeated operator"));
+            return Err(invalid_key_error(name, "repeated operator"));
         }
     }
     let at_least = gte.map_or(SEVERITIES_ALL, |bit: u8| SEVERITIES_ALL & !(bit - 1));
@@ -340,8 +369,8 @@ fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Re
 }
 
 /// Builds an error that quotes the key, truncated to `QUOTE_BYTES_MAX`.
-fn invalid(name: &str, rule: &str) -> FilterFault {
+fn invalid_key_error(name: &str, rule: &str) -> FilterError {
     let shown = name.floor_char_boundary(QUOTE_BYTES_MAX);
     let (name, more) = name.split_at(shown);
-    FilterFault::Invalid(format!("filter key {name:?}{}: {rule}", if more.is_empty() { "" } else { "…" }))
+    FilterError::Invalid(format!("filter key {name:?}{}: {rule}", if more.is_empty() { "" } else { "…" }))
 }

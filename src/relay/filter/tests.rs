@@ -6,31 +6,31 @@ use std::hash::{BuildHasher, RandomState};
 use proptest::prelude::*;
 
 use super::*;
-use crate::relay::event::testing::{parsed, with_event};
+use crate::relay::event::testing::{with_event, with_parsed_event};
 
-fn parse(text: &str) -> Result<Filter, FilterFault> {
+fn parse(text: &str) -> Result<Filter, FilterError> {
     Filter::parse(text.as_bytes(), 1024)
 }
 
-fn valid(text: &str) -> Filter {
+fn parse_valid(text: &str) -> Filter {
     parse(text).unwrap_or_else(|fault| panic!("{text}: {fault}"))
 }
 
 /// Returns the error message for an invalid filter.
-fn refused(text: &str) -> String {
+fn parse_error_message(text: &str) -> String {
     match parse(text) {
-        Err(FilterFault::Invalid(detail)) => detail,
+        Err(FilterError::Invalid(detail)) => detail,
         other => panic!("{text}: {other:?}"),
     }
 }
 
 fn matches(filter: &str, members: &str) -> bool {
-    let filter = valid(filter);
+    let filter = parse_valid(filter);
     with_event(members, |event| filter.matches(&event))
 }
 
 #[test]
-fn every_key_takes_equality_and_any_of() {
+fn every_key_accepts_a_single_value_or_a_list() {
     let event = r#""id":"i","type":"tool.completed","source":"s","agent":"a","session":"n","run":"r","step":"t",
         "subject":"u","cause":"c","epoch":7,"severity":"error","capture":"full","seq":1,"region":"eu""#;
     for (key, value) in [
@@ -65,7 +65,7 @@ fn all_members_must_match() {
 }
 
 #[test]
-fn absent_attributes_match_nothing_but_defaults_apply() {
+fn absent_attributes_match_only_through_their_defaults() {
     let event = r#""type":"tool.completed","session":"n","seq":1"#;
     for filter in [r#"{"severity":"info"}"#, r#"{"capture":"metadata"}"#, r#"{"epoch":0}"#, r#"{"epoch":-0}"#] {
         assert!(matches(filter, event), "{filter}");
@@ -119,7 +119,7 @@ fn scalars_compare_without_coercion() {
 }
 
 #[test]
-fn a_type_prefix_matches_strictly_below_it() {
+fn type_prefix_matches_subtypes_but_not_the_prefix_itself() {
     let tool = r#""type":"tool.completed","session":"n","seq":1"#;
     let vendor = r#""type":"x.acme-inc.foo.bar","session":"n","seq":1"#;
     for (filter, event) in [
@@ -146,7 +146,7 @@ fn a_type_prefix_matches_strictly_below_it() {
 }
 
 #[test]
-fn severity_takes_bounds() {
+fn severity_filter_supports_gte_and_lte() {
     let levels = ["debug", "info", "notice", "warning", "error", "critical"];
     for (index, level) in levels.into_iter().enumerate() {
         let event = format!(r#""type":"run.started","session":"n","seq":1,"severity":"{level}""#);
@@ -214,7 +214,7 @@ fn invalid_filters_name_their_key() {
         (r#"{"capture":"full","capture":"full"}"#, "capture"),
         (r#"{"region":1,"region":2}"#, "region"),
     ] {
-        let detail = refused(text);
+        let detail = parse_error_message(text);
         assert!(detail.contains(named), "{text}: {detail}");
     }
 }
@@ -222,33 +222,33 @@ fn invalid_filters_name_their_key() {
 #[test]
 fn non_object_filters_are_invalid() {
     for text in ["", " ", "[]", "null", "5", "\"type\"", "{", "{}{}", "{\"a\":1,}", "\u{feff}{}", "{\"\\ud800\":1}"] {
-        assert!(refused(text).starts_with("filter: "), "{text}");
+        assert!(parse_error_message(text).starts_with("filter: "), "{text}");
     }
-    assert!(refused("\u{feff}{}").contains("byte order mark"));
+    assert!(parse_error_message("\u{feff}{}").contains("byte order mark"));
     for text in ["session:s1", "*", "[", "\"type", "true,"] {
-        assert_eq!(refused(text), "filter: must be a JSON object", "{text}");
+        assert_eq!(parse_error_message(text), "filter: must be a JSON object", "{text}");
     }
     assert!(Filter::parse(b"{\"agent\":\"\xff\"}", 9).unwrap_err().to_string().contains("UTF-8"));
     assert!(Filter::parse(b"{\"agent\":\0}", 9).unwrap_err().to_string().contains("NUL"));
     let deep = format!("{{\"x\":{}0{}}}", "[".repeat(100_000), "]".repeat(100_000));
-    assert!(refused(&deep).contains("deeper than 128"));
-    assert_eq!(valid(" { } "), Filter::everything());
+    assert!(parse_error_message(&deep).contains("deeper than 128"));
+    assert_eq!(parse_valid(" { } "), Filter::everything());
 }
 
 #[test]
 fn errors_truncate_long_filter_keys() {
-    let detail = refused(&format!("{{\"{}\":1}}", "é".repeat(100_000)));
+    let detail = parse_error_message(&format!("{{\"{}\":1}}", "é".repeat(100_000)));
     assert!(detail.len() < 200, "{}", detail.len());
 }
 
 #[test]
-fn scalars_are_bounded() {
+fn filter_with_too_many_scalars_is_rejected() {
     let list = |count: usize| format!("{{\"agent\":[{}]}}", vec!["\"a\""; count].join(","));
     assert!(Filter::parse(list(4).as_bytes(), 4).is_ok());
-    assert_eq!(Filter::parse(list(5).as_bytes(), 4), Err(FilterFault::TooManyScalars { max: 4 }));
+    assert_eq!(Filter::parse(list(5).as_bytes(), 4), Err(FilterError::TooManyScalars { max: 4 }));
     let spread = r#"{"agent":"a","id":["b",3],"severity":{"gte":"info"},"x":true}"#;
     assert!(Filter::parse(spread.as_bytes(), 5).is_ok());
-    assert_eq!(Filter::parse(spread.as_bytes(), 4), Err(FilterFault::TooManyScalars { max: 4 }));
+    assert_eq!(Filter::parse(spread.as_bytes(), 4), Err(FilterError::TooManyScalars { max: 4 }));
 }
 
 #[test]
@@ -267,7 +267,7 @@ fn equivalent_filters_are_equal() {
         (r#"{"type":1}"#, r#"{"agent":true}"#),
         (r#"{"epoch":0.5}"#, r#"{"epoch":-1}"#),
     ] {
-        let (a, b) = (valid(a), valid(b));
+        let (a, b) = (parse_valid(a), parse_valid(b));
         assert_eq!(a, b);
         assert_eq!(hasher.hash_one(&a), hasher.hash_one(&b));
     }
@@ -286,11 +286,11 @@ fn equivalent_filters_are_equal() {
         r#"{"severity":"info"}"#,
         r#"{"severity":"fatal"}"#,
     ];
-    assert_eq!(distinct.into_iter().map(valid).collect::<HashSet<_>>().len(), distinct.len());
+    assert_eq!(distinct.into_iter().map(parse_valid).collect::<HashSet<_>>().len(), distinct.len());
 }
 
 /// Matches a filter naively, on `serde_json` values.
-fn model(filter: &serde_json::Value, event: &serde_json::Value) -> bool {
+fn match_naively(filter: &serde_json::Value, event: &serde_json::Value) -> bool {
     filter.as_object().unwrap().iter().all(|(key, rule)| {
         let default = match key.as_str() {
             "severity" => Some("info".into()),
@@ -311,7 +311,7 @@ fn model(filter: &serde_json::Value, event: &serde_json::Value) -> bool {
 }
 
 /// Generates filters from a small vocabulary, so that matches are frequent.
-pub(crate) fn filters() -> impl Strategy<Value = serde_json::Value> {
+pub(crate) fn arbitrary_filters() -> impl Strategy<Value = serde_json::Value> {
     let texts = || prop::collection::vec(prop::sample::select(vec!["a", "b", "c"]), 1..3);
     let kinds = vec![
         "tool.a", "tool.a.b", "run.a", "tool.*", "tool.a.*", "tool.b.*", "run.*", "t.*", "x.v-1.*", "x.*", "x.v.*",
@@ -350,7 +350,7 @@ pub(crate) fn filters() -> impl Strategy<Value = serde_json::Value> {
 }
 
 /// Generates events from the vocabulary of `filters`.
-pub(crate) fn events() -> impl Strategy<Value = serde_json::Value> {
+pub(crate) fn arbitrary_events() -> impl Strategy<Value = serde_json::Value> {
     let text = || prop::sample::select(vec!["a", "b", "c"]);
     let kinds =
         vec!["tool.a", "tool.a.b", "tool.b", "tool.ab.c", "tool.a_c", "run.a", "x.v-1.a.b", "x.v.a.b", "x.v0.a.b"];
@@ -382,10 +382,10 @@ pub(crate) fn events() -> impl Strategy<Value = serde_json::Value> {
 
 proptest! {
     #[test]
-    fn agrees_with_a_slow_model(filter in filters(), event in events()) {
-        let canonical = valid(&filter.to_string());
-        let matched = parsed(event.to_string().as_bytes(), |event| canonical.matches(&event));
-        prop_assert_eq!(matched, model(&filter, &event));
+    fn filter_matching_agrees_with_a_naive_model(filter in arbitrary_filters(), event in arbitrary_events()) {
+        let canonical = parse_valid(&filter.to_string());
+        let matched = with_parsed_event(event.to_string().as_bytes(), |event| canonical.matches(&event));
+        prop_assert_eq!(matched, match_naively(&filter, &event));
     }
 
     #[test]

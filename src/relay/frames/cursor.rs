@@ -35,7 +35,7 @@ pub(crate) fn append_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: Op
 
 /// Appends a cursor on its own. `sub` is the JSON text of a subscription's id, or empty if the message is for all live
 /// subscriptions of a connection. `ends_replay` adds the marker that live events follow.
-pub(crate) fn append_position(out: &mut Vec<u8>, binding: Binding, sub: &str, cursor: &[u8], ends_replay: bool) {
+pub(crate) fn append_cursor(out: &mut Vec<u8>, binding: Binding, sub: &str, cursor: &[u8], ends_replay: bool) {
     if binding == Binding::WebSocket {
         let sub_name: &[u8] = if sub.is_empty() { b"" } else { b",\"sub\":" };
         let end: &[u8] = if ends_replay { b"\",\"live\":true}" } else { b"\"}" };
@@ -48,7 +48,7 @@ pub(crate) fn append_position(out: &mut Vec<u8>, binding: Binding, sub: &str, cu
 }
 
 /// Appends a cursor as a named SSE event, for clients that ignore the id of a message without data.
-pub(crate) fn append_position_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: &[u8], ends_replay: bool) {
+pub(crate) fn append_cursor_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: &[u8], ends_replay: bool) {
     let end: &[u8] = if ends_replay { b"\",\"live\":true}\n\n" } else { b"\"}\n\n" };
     let parts: [&[u8]; 5] = [b"id: ", cursor, b"\nevent: cursor\ndata: {\"cursor\":\"", cursor, end];
     append_message(out, Binding::Stream(framing), &parts);
@@ -70,7 +70,7 @@ fn append_message(out: &mut Vec<u8>, binding: Binding, parts: &[&[u8]]) {
 }
 
 /// Encodes a `gap` notice.
-pub(crate) fn gap(binding: Binding, sub: &str, reason: GapReason) -> Vec<u8> {
+pub(crate) fn encode_gap(binding: Binding, sub: &str, reason: GapReason) -> Vec<u8> {
     if binding == Binding::WebSocket {
         let mut frame = ObjectWriter::with_capacity(96);
         frame.string("type", "gap");
@@ -78,18 +78,18 @@ pub(crate) fn gap(binding: Binding, sub: &str, reason: GapReason) -> Vec<u8> {
             frame.raw("sub", sub.as_bytes());
         }
         frame.string("reason", reason.as_str());
-        return framed(binding, &frame.finish());
+        return frame_message(binding, &frame.finish());
     }
-    framed(binding, format!("event: gap\ndata: {{\"reason\":\"{}\"}}\n\n", reason.as_str()).as_bytes())
+    frame_message(binding, format!("event: gap\ndata: {{\"reason\":\"{}\"}}\n\n", reason.as_str()).as_bytes())
 }
 
 /// Encodes the SSE notice that `count` events were dropped.
-pub(crate) fn dropped(framing: StreamFraming, count: u64) -> Vec<u8> {
-    framed(Binding::Stream(framing), format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes())
+pub(crate) fn encode_dropped(framing: StreamFraming, count: u64) -> Vec<u8> {
+    frame_message(Binding::Stream(framing), format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes())
 }
 
 /// Encodes the last message of an SSE stream, without chunk framing. `reason` must need no escaping.
-pub(crate) fn closing(reason: &str, retry_ms: Option<u64>) -> Vec<u8> {
+pub(crate) fn encode_closing(reason: &str, retry_ms: Option<u64>) -> Vec<u8> {
     match retry_ms {
         Some(ms) => format!("retry: {ms}\nevent: closing\ndata: {{\"reason\":\"{reason}\",\"retry_ms\":{ms}}}\n\n"),
         None => format!("event: closing\ndata: {{\"reason\":\"{reason}\"}}\n\n"),
@@ -97,7 +97,7 @@ pub(crate) fn closing(reason: &str, retry_ms: Option<u64>) -> Vec<u8> {
     .into_bytes()
 }
 
-fn framed(binding: Binding, message: &[u8]) -> Vec<u8> {
+fn frame_message(binding: Binding, message: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     append_message(&mut out, binding, &[message]);
     out

@@ -34,7 +34,7 @@ fn write_capabilities(out: &mut String, store: AdvertisedStore) {
 
 /// Returns the discovery document as JSON.
 #[must_use]
-pub(crate) fn document(store: AdvertisedStore) -> String {
+pub(crate) fn discovery_document(store: AdvertisedStore) -> String {
     let mut out = String::from(
         "{\"aep\":[\"0.1\"],\"role\":\"collector\",\
          \"endpoints\":{\"events\":\"/events\",\"stream\":\"/stream\",\"socket\":\"/socket\"},\"capabilities\":",
@@ -46,7 +46,7 @@ pub(crate) fn document(store: AdvertisedStore) -> String {
 
 /// Returns the relay's `hello` as JSON. `instance` is hexadecimal, so it needs no escaping.
 #[must_use]
-pub(crate) fn hello(instance: &str, store: AdvertisedStore) -> String {
+pub(crate) fn hello_json(instance: &str, store: AdvertisedStore) -> String {
     let mut out = format!(
         "{{\"type\":\"hello\",\"versions\":[\"0.1\"],\"role\":\"both\",\
          \"identity\":{{\"agent\":\"{AGENT}\",\"instance\":\"{instance}\"}},\"capabilities\":"
@@ -58,13 +58,13 @@ pub(crate) fn hello(instance: &str, store: AdvertisedStore) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{AdvertisedStore, document, hello};
+    use super::{AdvertisedStore, discovery_document, hello_json};
 
     #[test]
     fn document_and_hello_are_json_with_equal_capabilities() {
         let store = AdvertisedStore::Memory { session_events_max: 7 };
-        let document: serde_json::Value = serde_json::from_str(&document(store)).unwrap();
-        let hello: serde_json::Value = serde_json::from_str(&hello("ab12", store)).unwrap();
+        let document: serde_json::Value = serde_json::from_str(&discovery_document(store)).unwrap();
+        let hello: serde_json::Value = serde_json::from_str(&hello_json("ab12", store)).unwrap();
         assert_eq!(document["capabilities"], hello["capabilities"]);
         assert_eq!(document["capabilities"]["replay"]["buffer"], 7);
         assert_eq!(hello["identity"]["instance"], "ab12");

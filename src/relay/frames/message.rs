@@ -10,8 +10,8 @@ use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::json::{self, ObjectWriter, Value};
 use crate::wire::{sse, websocket};
 
-use crate::relay::error::Code;
-use crate::relay::event::{Position, loose};
+use crate::relay::error::ErrorCode;
+use crate::relay::event::{Position, js_coercion};
 
 /// A client's protocol message.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub enum ClientFrame<'a> {
 impl<'a> ClientFrame<'a> {
     /// Classifies an object by its first `type` member.
     #[must_use]
-    pub fn of(object: Value<'a>) -> Self {
+    pub fn classify(object: Value<'a>) -> Self {
         let Some(kind) = object.member("type").and_then(Value::string) else { return Self::Other };
         match &*kind {
             "subscribe" => Self::Subscribe(object),
@@ -45,25 +45,25 @@ impl<'a> ClientFrame<'a> {
 
 /// Returns the length of queued bytes as `u32`. Queue limits are far below 4 GiB.
 #[must_use]
-pub fn length(bytes: &[u8]) -> u32 {
+pub fn length_as_u32(bytes: &[u8]) -> u32 {
     debug_assert!(u32::try_from(bytes.len()).is_ok(), "a queued message must be shorter than 4 GiB");
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 
-fn message(json: &[u8]) -> Vec<u8> {
+fn encode_text_frame(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() + 10);
     websocket::frame::encode_text(&mut out, json);
     out
 }
 
-fn comment(framing: StreamFraming, text: &[u8]) -> Vec<u8> {
+fn encode_sse_comment(framing: StreamFraming, text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len() + 16);
     sse::encode_comment(&mut out, framing, text);
     out
 }
 
 /// Starts a JSON object with this `type`.
-fn of_type(kind: &str) -> ObjectWriter {
+fn begin_typed_object(kind: &str) -> ObjectWriter {
     /// Enough for a pong or a confirmation, so that writing it does not reallocate.
     const CAPACITY_BYTES: usize = 64;
     let mut frame = ObjectWriter::with_capacity(CAPACITY_BYTES);
@@ -76,7 +76,7 @@ fn of_type(kind: &str) -> ObjectWriter {
 #[must_use]
 pub fn request_id(frame: Value<'_>) -> String {
     let Some(id) = frame.member("id") else { return String::new() };
-    match (id.string(), loose::whole_number(id.text)) {
+    match (id.string(), js_coercion::parse_whole_number(id.text)) {
         (Some(text), _) => String::from_utf8_lossy(&json::quoted(&text)).into_owned(),
         (None, Some(number)) => number.to_string(),
         (None, None) => id.text.to_owned(),
@@ -89,45 +89,45 @@ fn write_id(frame: &mut ObjectWriter, name: &str, id: &str) {
     }
 }
 
-/// Frames the JSON from `discovery::hello`.
+/// Frames the JSON from `discovery::hello_json`.
 #[must_use]
-pub fn hello(json: &str) -> Vec<u8> {
-    message(json.as_bytes())
+pub fn encode_hello(json: &str) -> Vec<u8> {
+    encode_text_frame(json.as_bytes())
 }
 
 /// Encodes `subscribed`.
 #[must_use]
-pub fn subscribed(id: &str) -> Vec<u8> {
-    let mut frame = of_type("subscribed");
+pub fn encode_subscribed(id: &str) -> Vec<u8> {
+    let mut frame = begin_typed_object("subscribed");
     write_id(&mut frame, "id", id);
-    message(&frame.finish())
+    encode_text_frame(&frame.finish())
 }
 
 /// Encodes `unsubscribed`.
 #[must_use]
-pub fn unsubscribed(id: &str) -> Vec<u8> {
-    let mut frame = of_type("unsubscribed");
+pub fn encode_unsubscribed(id: &str) -> Vec<u8> {
+    let mut frame = begin_typed_object("unsubscribed");
     write_id(&mut frame, "id", id);
-    message(&frame.finish())
+    encode_text_frame(&frame.finish())
 }
 
 /// Encodes `pong`, echoing the ping's `t`.
 #[must_use]
-pub fn pong(t: Option<&str>) -> Vec<u8> {
-    let mut frame = of_type("pong");
+pub fn encode_pong(t: Option<&str>) -> Vec<u8> {
+    let mut frame = begin_typed_object("pong");
     if let Some(t) = t {
         frame.raw("t", t.as_bytes());
     }
-    message(&frame.finish())
+    encode_text_frame(&frame.finish())
 }
 
 /// Encodes `roster`. `entries` are comma-separated JSON objects, and `truncated` reports that some were omitted.
 #[must_use]
-pub fn roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
-    let mut frame = of_type("roster");
+pub fn encode_roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
+    let mut frame = begin_typed_object("roster");
     write_id(&mut frame, "id", id);
     frame.raw("entries", b"[");
-    let (head, tail) = (frame.unfinished(), list_end(truncated));
+    let (head, tail) = (frame.unfinished(), list_closing_bytes(truncated));
     let payload_bytes = head.len() + entries.len() + tail.len();
     // The entries can be large, so copy them only once.
     let mut out = Vec::with_capacity(payload_bytes + 10);
@@ -140,47 +140,47 @@ pub fn roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
 
 /// Returns the bytes that close a list and its enclosing object, adding `truncated` if needed.
 #[must_use]
-pub fn list_end(truncated: bool) -> &'static [u8] {
+pub fn list_closing_bytes(truncated: bool) -> &'static [u8] {
     if truncated { b"],\"truncated\":true}" } else { b"]}" }
 }
 
 /// Builds the `error` frame for a request (§6). `id` is the JSON text of the request's id, or empty if it has none.
 #[must_use]
-pub fn error(id: &str, code: Code, detail: &str) -> Vec<u8> {
-    error_about("id", id, code, detail)
+pub fn encode_error(id: &str, code: ErrorCode, detail: &str) -> Vec<u8> {
+    encode_error_with_id("id", id, code, detail)
 }
 
 /// Encodes the `error` for an invalid event or an unroutable command. `cause` is the event's id, if it has one.
 #[must_use]
-pub fn event_error(cause: Option<&str>, code: Code, detail: &str) -> Vec<u8> {
+pub fn encode_event_error(cause: Option<&str>, code: ErrorCode, detail: &str) -> Vec<u8> {
     let cause = cause.map(json::quoted).unwrap_or_default();
-    error_about("cause", &String::from_utf8_lossy(&cause), code, detail)
+    encode_error_with_id("cause", &String::from_utf8_lossy(&cause), code, detail)
 }
 
 /// Encodes an `error` whose `member` holds a [`request_id`].
 #[must_use]
-pub fn error_about(member: &str, id: &str, code: Code, detail: &str) -> Vec<u8> {
-    let mut frame = of_type("error");
+pub fn encode_error_with_id(member: &str, id: &str, code: ErrorCode, detail: &str) -> Vec<u8> {
+    let mut frame = begin_typed_object("error");
     write_id(&mut frame, member, id);
     frame.string("code", code.as_str());
     frame.string("detail", detail);
-    message(&frame.finish())
+    encode_text_frame(&frame.finish())
 }
 
 /// Encodes the `error` for a `hello` without a supported version.
 #[must_use]
-pub fn version_unsupported(detail: &str) -> Vec<u8> {
-    let mut frame = of_type("error");
-    frame.string("code", Code::VersionUnsupported.as_str());
+pub fn encode_version_unsupported(detail: &str) -> Vec<u8> {
+    let mut frame = begin_typed_object("error");
+    frame.string("code", ErrorCode::VersionUnsupported.as_str());
     frame.raw("versions", br#"["0.1"]"#);
     frame.string("detail", detail);
-    message(&frame.finish())
+    encode_text_frame(&frame.finish())
 }
 
 /// Encodes `closing`. `delivered` lists (subscription, session, last delivered position), and `retry_ms` suggests a
 /// reconnect delay.
 #[must_use]
-pub fn closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Option<u64>) -> Vec<u8> {
+pub fn encode_closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Option<u64>) -> Vec<u8> {
     let list = json::array(delivered.iter().map(|(sub, session, position)| {
         let mut entry = ObjectWriter::with_capacity(96 + sub.len() + session.len());
         write_id(&mut entry, "sub", sub);
@@ -189,33 +189,33 @@ pub fn closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Opt
         entry.number("seq", position.seq);
         entry.finish()
     }));
-    let mut frame = of_type("closing");
+    let mut frame = begin_typed_object("closing");
     frame.string("reason", reason);
     frame.raw("delivered", &list);
     if let Some(retry_ms) = retry_ms {
         frame.number("retry_ms", retry_ms);
     }
-    message(&frame.finish())
+    encode_text_frame(&frame.finish())
 }
 
 /// Encodes the notice that a slow consumer missed `count` events.
 #[must_use]
-pub fn dropped(binding: Binding, count: u64) -> Vec<u8> {
+pub fn encode_dropped(binding: Binding, count: u64) -> Vec<u8> {
     match binding {
-        Binding::Stream(framing) => comment(framing, format!("dropped {count}").as_bytes()),
-        Binding::WebSocket => message(format!("{{\"type\":\"dropped\",\"count\":{count}}}").as_bytes()),
+        Binding::Stream(framing) => encode_sse_comment(framing, format!("dropped {count}").as_bytes()),
+        Binding::WebSocket => encode_text_frame(format!("{{\"type\":\"dropped\",\"count\":{count}}}").as_bytes()),
     }
 }
 
 /// Encodes `replay-exhausted`. In an SSE comment, a session name with control characters is written as a JSON string.
 #[must_use]
-pub fn replay_exhausted(binding: Binding, sub: Option<&str>, session: &str, earliest: Position) -> Vec<u8> {
+pub fn encode_replay_exhausted(binding: Binding, sub: Option<&str>, session: &str, earliest: Position) -> Vec<u8> {
     let Binding::Stream(framing) = binding else {
-        let mut frame = of_type("replay-exhausted");
+        let mut frame = begin_typed_object("replay-exhausted");
         write_id(&mut frame, "sub", sub.unwrap_or_default());
         frame.string("session", session);
         frame.raw("earliest", format!("{{\"epoch\":{},\"seq\":{}}}", earliest.epoch, earliest.seq).as_bytes());
-        return message(&frame.finish());
+        return encode_text_frame(&frame.finish());
     };
     let mut line = b"replay-exhausted ".to_vec();
     if session.chars().any(char::is_control) {
@@ -226,7 +226,7 @@ pub fn replay_exhausted(binding: Binding, sub: Option<&str>, session: &str, earl
     let mut at = String::new();
     let _ = write!(at, " {earliest}");
     line.extend_from_slice(at.as_bytes());
-    comment(framing, &line)
+    encode_sse_comment(framing, &line)
 }
 
 /// Writes a JSON string with all control characters escaped, including DEL and C1, which JSON allows unescaped.

@@ -26,7 +26,7 @@ const ONE_OWNER_ROW: usize = BINDINGS + STREAM_BINDINGS;
 const _: () = assert!((ONE_OWNER_ROW + 1) * CEILINGS == ACTIVITY.lanes());
 
 /// Returns the lane for frames of one binding and ceiling. Frames that follow each other in a lane are queued as one.
-pub(crate) fn lane(binding: Binding, ceiling: Capture) -> Lane {
+pub(crate) fn output_lane(binding: Binding, ceiling: Capture) -> Lane {
     ACTIVITY.lane(binding.index() * CEILINGS + ceiling as usize)
 }
 
@@ -57,24 +57,24 @@ impl LoweredForm {
 }
 
 /// An event's owner core and arrival number.
-pub type Arrived = (CoreId, u64);
+pub type EventArrival = (CoreId, u64);
 
 /// An encoder that caches the current event's frames and reuses its buffers.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct FrameEncoder {
     to_none: LoweredForm,
     to_metadata: LoweredForm,
     frame: Vec<u8>,
     /// The event that `prepare` is lowering.
-    prepared: Option<Arrived>,
+    prepared: Option<EventArrival>,
     runs: [[Option<Run>; CEILINGS]; BINDINGS],
     /// The event's frames for SSE cursor subscriptions, by lane, by framing and by whether they carry a cursor.
     cursor_runs: Vec<((Lane, StreamFraming, bool), Run)>,
 }
 
-impl Frames {
+impl FrameEncoder {
     /// Clears the cache for a new event. Lowered forms are kept if `prepare` built them for `arrived`.
-    pub fn next_event(&mut self, arrived: Option<Arrived>) {
+    pub fn begin_event(&mut self, arrived: Option<EventArrival>) {
         if self.prepared.take().is_none_or(|prepared| Some(prepared) != arrived) {
             self.to_none.clear();
             self.to_metadata.clear();
@@ -85,12 +85,18 @@ impl Frames {
 
     /// Continues lowering an event to `ceiling` within `budget`. Returns whether it is done. The result is kept only if
     /// this event is the next to be framed.
-    pub fn prepare(&mut self, arrived: Arrived, event: &Event<'_>, ceiling: Capture, budget: &mut usize) -> bool {
+    pub fn continue_lowering(
+        &mut self,
+        arrived: EventArrival,
+        event: &Event<'_>,
+        ceiling: Capture,
+        budget: &mut usize,
+    ) -> bool {
         if self.prepared != Some(arrived) {
-            self.next_event(None);
+            self.begin_event(None);
             self.prepared = Some(arrived);
         }
-        let Some((form, target)) = self.form(event, ceiling) else { return true };
+        let Some((form, target)) = self.lowered_form(event, ceiling) else { return true };
         if !form.is_complete {
             let mut lowering = form.in_progress.take().unwrap_or_else(|| {
                 form.bytes.clear();
@@ -103,7 +109,7 @@ impl Frames {
     }
 
     /// Returns the cache slot and level for `ceiling`, or `None` if the event is within it.
-    fn form(&mut self, event: &Event<'_>, ceiling: Capture) -> Option<(&mut LoweredForm, Capture)> {
+    fn lowered_form(&mut self, event: &Event<'_>, ceiling: Capture) -> Option<(&mut LoweredForm, Capture)> {
         match ceiling {
             _ if event.capture() <= ceiling => None,
             Capture::None => Some((&mut self.to_none, Capture::None)),
@@ -113,19 +119,19 @@ impl Frames {
     }
 
     /// Returns the event's shared frame for this binding and ceiling, writing it on first use.
-    pub fn run(&mut self, out: &mut dyn Outbox, event: &Event<'_>, binding: Binding, ceiling: Capture) -> Run {
+    pub fn shared_frame(&mut self, out: &mut dyn Outbox, event: &Event<'_>, binding: Binding, ceiling: Capture) -> Run {
         let (row, column) = (binding.index(), ceiling as usize);
         if let Some(run) = self.runs[row][column] {
             return run;
         }
-        let run = write_event(out, lane(binding, ceiling), event, self.encode(event, binding, ceiling));
+        let run = write_event(out, output_lane(binding, ceiling), event, self.encode(event, binding, ceiling));
         self.runs[row][column] = Some(run);
         run
     }
 
     /// Returns the event's shared frame for SSE cursor subscriptions of a scope. `cursor` is `None` for those that
     /// still replay.
-    pub(crate) fn cursor_run(
+    pub(crate) fn shared_cursor_frame(
         &mut self,
         out: &mut dyn Outbox,
         event: &Event<'_>,
@@ -146,7 +152,7 @@ impl Frames {
         }
         let mut frame = std::mem::take(&mut self.frame);
         frame.clear();
-        cursor::append_event(&mut frame, framing, cursor, self.data(event, ceiling));
+        cursor::append_event(&mut frame, framing, cursor, self.event_json(event, ceiling));
         let run = write_event(out, lane, event, &frame);
         self.frame = frame;
         self.cursor_runs.push((key, run));
@@ -164,13 +170,19 @@ impl Frames {
 
     /// Appends the event's frame to `out`.
     pub fn append(&mut self, out: &mut Vec<u8>, event: &Event<'_>, binding: Binding, ceiling: Capture) {
-        append_frame(out, binding, event.session().zip(event.position()), event.kind(), self.data(event, ceiling));
+        append_frame(
+            out,
+            binding,
+            event.session().zip(event.position()),
+            event.kind(),
+            self.event_json(event, ceiling),
+        );
     }
 
     /// Returns the event's JSON text under a ceiling.
     #[inline]
-    pub(crate) fn data<'a>(&'a mut self, event: &Event<'a>, ceiling: Capture) -> &'a [u8] {
-        match self.form(event, ceiling) {
+    pub(crate) fn event_json<'a>(&'a mut self, event: &Event<'a>, ceiling: Capture) -> &'a [u8] {
+        match self.lowered_form(event, ceiling) {
             None => event.raw(),
             Some((form, target)) => {
                 if !form.is_complete {

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use super::{HistoryRequest, LIMIT_MAX, RunningRequest, response, send};
+use super::{HistoryRequest, LIMIT_MAX, RunningRequest, build_response, send_query};
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
 use crate::protocol::owners::Owners;
 use crate::relay::buffer::Key;
 use crate::relay::event::{Fingerprinter, Parser};
 use crate::relay::mail::history::HistoryQuery;
-use crate::relay::mail::progress::ReplayPhase;
+use crate::relay::mail::read_progress::ReplayPhase;
 use crate::relay::mail::{RelayMail, RelayMailQueue};
 use crate::relay::owner::{Owner, snapshot};
 use crate::relay::shared::Shared;
-use crate::relay::stream::SubscriptionLimits;
+use crate::relay::stream_params::SubscriptionLimits;
 use crate::wire::json::{Value, scan};
 use crate::wire::url::Target;
 
@@ -28,10 +28,10 @@ const SESSIONS: [(&str, &[(u64, u64)]); 4] = [
 /// Checks that following the `next` tokens, from any `before` token, gives the same items as one large page.
 pub fn fuzz_history_token(input: &[u8]) {
     let Ok(query) = str::from_utf8(input) else { return };
-    if let Some(key) = target(query).first_lossy("before").and_then(|token| Key::parse(&token)) {
-        assert_eq!(Key::parse(&key.token()), Some(key));
+    if let Some(key) = history_target(query).first_value_lossy("before").and_then(|token| Key::parse(&token)) {
+        assert_eq!(Key::parse(&key.to_token()), Some(key));
     }
-    let Some(limit) = parse(query).map(|request| request.limit) else { return };
+    let Some(limit) = parse_request(query).map(|request| request.limit) else { return };
     assert!(limit <= LIMIT_MAX);
     let mut cores = cores_with_events();
     // The first occurrence of a parameter counts.
@@ -49,12 +49,12 @@ pub fn fuzz_history_token(input: &[u8]) {
     assert!(limit == 0 || paged == all, "the pages end early");
 }
 
-fn target(query: &str) -> Target<'_> {
+fn history_target(query: &str) -> Target<'_> {
     Target { path: "/history", query }
 }
 
-fn parse(query: &str) -> Option<HistoryRequest> {
-    HistoryRequest::parse(target(query), SubscriptionLimits::of(&Limits::default()), None).ok()
+fn parse_request(query: &str) -> Option<HistoryRequest> {
+    HistoryRequest::parse(history_target(query), SubscriptionLimits::from_limits(&Limits::default()), None).ok()
 }
 
 fn owners() -> Owners {
@@ -82,10 +82,10 @@ fn cores_with_events() -> [Owner; 2] {
 
 /// Returns a response's items, newest first, and its `next` token.
 fn read_page(cores: &mut [Owner], query: &str) -> (Vec<String>, Option<String>) {
-    let request = parse(query).expect("the relay accepts its own tokens");
+    let request = parse_request(query).expect("the relay accepts its own tokens");
     let timeline = Arc::clone(cores[0].timeline());
     let parts = (0..).zip(cores).map(|(core, owner)| Some(run_query(owner, CoreId(core), &request))).collect();
-    let body = response(RunningRequest { conn: None, in_flight: 0, steps: 0, request, timeline, parts }).body;
+    let body = build_response(RunningRequest { conn: None, in_flight: 0, steps: 0, request, timeline, parts }).body;
     let root = scan(&body).expect("the response is JSON").root;
     let list = |name: &str| -> Vec<String> {
         root.member(name).iter().flat_map(Value::elements).map(|item| item.text.to_owned()).collect()
@@ -100,7 +100,7 @@ fn run_query(owner: &mut Owner, core: CoreId, request: &HistoryRequest) -> Box<H
     loop {
         match progress.phase {
             ReplayPhase::History(query) if query.found.is_finished => return query,
-            _ => send(&mut mail, core, 0, request, progress),
+            _ => send_query(&mut mail, core, 0, request, progress),
         }
         let Some((_, RelayMail::Owner(input))) = mail.pop_front() else { panic!("no query was sent") };
         owner.push(core, input);

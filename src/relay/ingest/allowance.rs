@@ -19,7 +19,7 @@ use crate::engine::service::{Admits, ConnId};
 const SWEEP_MIN: usize = 64;
 
 #[derive(Debug)]
-pub struct Allowances {
+pub struct PublishAllowances {
     /// The rate in bytes per second, and the burst size.
     bytes: u32,
     buckets: HashMap<ConnId, TokenBucket>,
@@ -28,7 +28,7 @@ pub struct Allowances {
     next_at: Option<Deadline>,
 }
 
-impl Allowances {
+impl PublishAllowances {
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
@@ -36,13 +36,13 @@ impl Allowances {
     }
 
     /// Clears the retry deadline. Publishers that are still blocked set it again in this iteration.
-    pub fn begin_turn(&mut self) {
+    pub fn begin_iteration(&mut self) {
         self.next_at = None;
     }
 
     /// Returns the earliest time at which a publisher blocked in this iteration has some allowance again.
     #[must_use]
-    pub const fn next_at(&self) -> Option<Deadline> {
+    pub const fn retry_deadline(&self) -> Option<Deadline> {
         self.next_at
     }
 
@@ -81,16 +81,16 @@ impl Allowances {
     /// Returns whether the connection has some allowance left. If not, updates the retry deadline.
     fn has_allowance(&mut self, conn: ConnId, now: Now) -> bool {
         let Some(bucket) = self.buckets.get(&conn) else { return true };
-        let is_empty = bucket.is_empty(self.rate(), now);
+        let is_empty = bucket.is_empty(self.refill_rate(), now);
         if is_empty {
-            let at = bucket.has_one_at(self.rate());
+            let at = bucket.next_token_at(self.refill_rate());
             self.next_at = Some(self.next_at.map_or(at, |next| next.min(at)));
         }
         !is_empty
     }
 
     fn charge(&mut self, conn: ConnId, bytes: usize, now: Now) {
-        let rate = self.rate();
+        let rate = self.refill_rate();
         if self.buckets.len() >= self.sweep_at {
             self.buckets.retain(|_, bucket| !bucket.is_full(rate, now));
             self.sweep_at = SWEEP_MIN.max(2 * self.buckets.len());
@@ -99,7 +99,7 @@ impl Allowances {
         self.buckets.entry(conn).or_default().take(bytes, rate, now);
     }
 
-    const fn rate(&self) -> TokenRate {
+    const fn refill_rate(&self) -> TokenRate {
         TokenRate { per_second: self.bytes, burst: self.bytes }
     }
 }
@@ -111,49 +111,56 @@ mod tests {
     const BYTES: usize = 1000;
     const NOW: Now = Now(50_000);
 
-    fn conn(slot: u32) -> ConnId {
+    fn conn_id(slot: u32) -> ConnId {
         ConnId { slot, generation: 0 }
     }
 
     #[test]
     fn an_allowance_is_charged_only_during_backpressure() {
-        let mut allowances = Allowances::new(BYTES);
+        let mut allowances = PublishAllowances::new(BYTES);
         for _ in 0..10 {
-            assert!(allowances.try_admit(Admits::Everything, conn(1), BYTES, NOW));
-            assert!(!allowances.try_admit(Admits::Nothing, conn(1), 1, NOW));
+            assert!(allowances.try_admit(Admits::Everything, conn_id(1), BYTES, NOW));
+            assert!(!allowances.try_admit(Admits::Nothing, conn_id(1), 1, NOW));
         }
         assert!(allowances.buckets.is_empty());
         assert!(
-            !allowances.try_admit(Admits::Little, conn(1), BYTES + 1, NOW),
+            !allowances.try_admit(Admits::Little, conn_id(1), BYTES + 1, NOW),
             "the request exceeds the full allowance"
         );
-        assert!(allowances.try_admit(Admits::Little, conn(1), BYTES, NOW));
-        assert!(!allowances.try_admit(Admits::Little, conn(1), 1, NOW));
-        assert!(allowances.try_admit(Admits::Little, conn(2), 1, NOW), "each connection should have its own allowance");
+        assert!(allowances.try_admit(Admits::Little, conn_id(1), BYTES, NOW));
+        assert!(!allowances.try_admit(Admits::Little, conn_id(1), 1, NOW));
         assert!(
-            allowances.try_admit(Admits::Little, conn(1), 1, Now(NOW.0 + 1)),
+            allowances.try_admit(Admits::Little, conn_id(2), 1, NOW),
+            "each connection should have its own allowance"
+        );
+        assert!(
+            allowances.try_admit(Admits::Little, conn_id(1), 1, Now(NOW.0 + 1)),
             "the allowance should recover with time"
         );
-        assert_eq!(allowances.next_at(), Some(Deadline(NOW.0 + 1)), "the time of recovery should be known in advance");
+        assert_eq!(
+            allowances.retry_deadline(),
+            Some(Deadline(NOW.0 + 1)),
+            "the time of recovery should be known in advance"
+        );
     }
 
     #[test]
     fn an_accepted_item_costs_at_most_one_allowance() {
-        let mut allowances = Allowances::new(BYTES);
-        assert!(allowances.charge_accepted(Admits::Little, conn(1), 1, NOW));
-        assert!(!allowances.charge_accepted(Admits::Little, conn(1), 100 * BYTES, NOW));
-        assert!(!allowances.has_allowance(conn(1), NOW));
-        assert!(allowances.has_allowance(conn(1), Now(NOW.0 + 2)));
-        assert!(!allowances.charge_accepted(Admits::Nothing, conn(2), 1, NOW));
-        assert!(allowances.charge_accepted(Admits::Everything, conn(2), 100 * BYTES, NOW));
+        let mut allowances = PublishAllowances::new(BYTES);
+        assert!(allowances.charge_accepted(Admits::Little, conn_id(1), 1, NOW));
+        assert!(!allowances.charge_accepted(Admits::Little, conn_id(1), 100 * BYTES, NOW));
+        assert!(!allowances.has_allowance(conn_id(1), NOW));
+        assert!(allowances.has_allowance(conn_id(1), Now(NOW.0 + 2)));
+        assert!(!allowances.charge_accepted(Admits::Nothing, conn_id(2), 1, NOW));
+        assert!(allowances.charge_accepted(Admits::Everything, conn_id(2), 100 * BYTES, NOW));
     }
 
     #[test]
     fn full_buckets_are_removed_from_the_table() {
-        let mut allowances = Allowances::new(BYTES);
+        let mut allowances = PublishAllowances::new(BYTES);
         for slot in 0..10_000 {
             let now = Now(NOW.0 + u64::from(slot));
-            assert!(allowances.try_admit(Admits::Little, conn(slot), 100, now));
+            assert!(allowances.try_admit(Admits::Little, conn_id(slot), 100, now));
             assert!(allowances.buckets.len() <= 2 * SWEEP_MIN + 400, "{}", allowances.buckets.len());
         }
     }

@@ -1,14 +1,14 @@
 //! Applies backpressure to publishers (protocol §9).
 //!
 //! Every queue between a publisher's socket and a consumer's write queue has a limit. Its second half is reserved for
-//! low-volume publishers ([`Admits::of`], `allowance.rs`). The engine decides who may publish
-//! (`engine/connections/pacing.rs`), using the backlog that this module reports. A blocked POST keeps its unsent
+//! low-volume publishers ([`Admits::for_queue_size`], `allowance.rs`). The engine decides who may publish
+//! (`engine/connections/backpressure.rs`), using the backlog that this module reports. A blocked POST keeps its unsent
 //! batches, and a blocked WebSocket is not read.
 //!
 //! Blocked publishers are checked in every event loop iteration, in rotating order so that none starves.
 
-use crate::engine::service::{Admits, CoreId, Outbox, Post, Undone};
-use crate::protocol::inflow::Inflow;
+use crate::engine::service::{Admits, CoreId, Outbox, Post, UnprocessedBytes};
+use crate::protocol::inbound_queue::InboundQueue;
 use crate::protocol::shares::ACTIVITY;
 
 use crate::relay::mail::OwnerInput;
@@ -18,22 +18,25 @@ use crate::relay::{Relay, RelayMail};
 impl Relay {
     /// Reports the bytes that wait for this core's owner and reader to the engine.
     pub(in crate::relay) fn report_backlog(&self, out: &mut dyn Outbox) {
-        out.tell_undone(ACTIVITY.group, backlog(&self.owner, self.ingest.websocket_bytes(), &self.inflow));
+        out.tell_undone(
+            ACTIVITY.group,
+            measure_backlog(&self.owner, self.ingest.unsent_websocket_bytes(), &self.inflow),
+        );
     }
 
     /// Sends the batches of validated POSTs to their owners, as far as backpressure allows.
-    pub(in crate::relay) fn send_posts(&mut self, out: &mut dyn Post<RelayMail>) {
-        if !self.ingest.has_ready() {
+    pub(in crate::relay) fn send_post_batches(&mut self, out: &mut dyn Post<RelayMail>) {
+        if !self.ingest.has_batches_to_send() {
             return;
         }
         let Self { core, ingest, allowances, owner, inflow, cluster, .. } = self;
-        let (now, websocket_events) = (out.out().now(), ingest.websocket_bytes());
+        let (now, websocket_events) = (out.out().now(), ingest.unsent_websocket_bytes());
         ingest.offer_batches(&mut |conn, to, batch| {
             let bytes = batch.batch.weight();
             if let Some(conn) = conn {
                 let admits = match cluster {
-                    Some(cluster) => cluster.room().min(out.out().admits(ACTIVITY.group)),
-                    None => capacity(out, to),
+                    Some(cluster) => cluster.queue_backpressure().min(out.out().admits(ACTIVITY.group)),
+                    None => owner_capacity(out, to),
                 };
                 if !allowances.try_admit(admits, conn, bytes, now) {
                     return Some(batch);
@@ -47,7 +50,7 @@ impl Relay {
             let input = OwnerInput::Events(batch);
             if to == *core {
                 owner.push(to, input);
-                out.outbox().tell_undone(ACTIVITY.group, backlog(owner, websocket_events, inflow));
+                out.outbox().tell_undone(ACTIVITY.group, measure_backlog(owner, websocket_events, inflow));
             } else {
                 out.mail_ingest(to, RelayMail::Owner(input));
             }
@@ -58,13 +61,13 @@ impl Relay {
     /// Returns which WebSockets may publish. Their next events may be for any owner, so the fullest queue decides.
     pub(in crate::relay) fn websocket_capacity(&self, out: &dyn Post<RelayMail>) -> Admits {
         if let Some(cluster) = &self.cluster {
-            return cluster.room().min(out.out().admits(ACTIVITY.group));
+            return cluster.queue_backpressure().min(out.out().admits(ACTIVITY.group));
         }
         out.least_ingest_room(ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
     }
 
     /// Resumes the parked WebSockets that may publish again.
-    pub(in crate::relay) fn resume_parked(&mut self, out: &mut dyn Post<RelayMail>) {
+    pub(in crate::relay) fn resume_parked_websockets(&mut self, out: &mut dyn Post<RelayMail>) {
         if self.parked.is_empty() {
             return;
         }
@@ -83,11 +86,11 @@ impl Relay {
 }
 
 /// Returns which publishers may send events to `owner`, outside a cluster.
-pub(in crate::relay) fn capacity(out: &dyn Post<RelayMail>, owner: CoreId) -> Admits {
+pub(in crate::relay) fn owner_capacity(out: &dyn Post<RelayMail>, owner: CoreId) -> Admits {
     out.ingest_room(owner, ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
 }
 
 /// Returns the backlog of the owner, plus `websocket_bytes` of unsent WebSocket events, and the backlog of the reader.
-fn backlog(owner: &Owner, websocket_bytes: usize, inflow: &Inflow<RelayMail>) -> Undone {
-    Undone { ingest: owner.undone_bytes() + websocket_bytes, fanout: inflow.bytes() }
+fn measure_backlog(owner: &Owner, websocket_bytes: usize, inflow: &InboundQueue<RelayMail>) -> UnprocessedBytes {
+    UnprocessedBytes { ingest: owner.unprocessed_bytes() + websocket_bytes, fanout: inflow.bytes() }
 }

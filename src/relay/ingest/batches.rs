@@ -11,38 +11,38 @@ use crate::engine::service::CoreId;
 use crate::protocol::owners::CoreMask;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
-use crate::relay::mail::claim::ClaimNote;
-use crate::relay::mail::{OwnedBatch, Receipt};
+use crate::relay::mail::claim::ClaimChange;
+use crate::relay::mail::{BatchReceipt, OwnerBatch};
 use crate::relay::shared::Shared;
 
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 /// The events of one POST, of merged POSTs, or the unsent events of all WebSockets, by owner.
 #[derive(Debug)]
-pub(super) struct Batches {
+pub(super) struct BatchesByOwner {
     /// The core that received the events.
     core: CoreId,
     /// Ends at the highest owner that has had an event.
-    by_owner: Vec<VecDeque<Box<OwnedBatch>>>,
+    by_owner: Vec<VecDeque<Box<OwnerBatch>>>,
     /// The owners that have a batch, so that no step visits the others.
     owners: CoreMask,
     events: u32,
     bytes: usize,
 }
 
-impl Batches {
+impl BatchesByOwner {
     pub(super) const fn new(core: CoreId) -> Self {
         Self { core, by_owner: Vec::new(), owners: CoreMask::NONE, events: 0, bytes: 0 }
     }
 
     /// Returns the core that orders an event.
     #[inline]
-    pub(super) fn owner_of(shared: &Shared, event: &Event<'_>) -> CoreId {
+    pub(super) fn owner_core(shared: &Shared, event: &Event<'_>) -> CoreId {
         shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()))
     }
 
     #[must_use]
-    pub(super) fn events(&self) -> u32 {
+    pub(super) fn event_count(&self) -> u32 {
         self.events
     }
 
@@ -61,20 +61,20 @@ impl Batches {
         &mut self,
         shared: &Shared,
         event: Event<'_>,
-        claim: Option<ClaimNote>,
+        claim: Option<ClaimChange>,
         publisher: Option<&Principal>,
     ) {
-        self.push_to(shared, Self::owner_of(shared, &event), event, claim, publisher);
+        self.push_to_owner(shared, Self::owner_core(shared, &event), event, claim, publisher);
     }
 
-    /// Like [`Batches::push`], for a caller that knows the event's `owner`. Returns the number of events in the batch.
+    /// Like [`BatchesByOwner::push`], for a caller that knows the event's `owner`. Returns the number of events in the batch.
     #[inline]
-    pub(super) fn push_to(
+    pub(super) fn push_to_owner(
         &mut self,
         shared: &Shared,
         owner: CoreId,
         event: Event<'_>,
-        claim: Option<ClaimNote>,
+        claim: Option<ClaimChange>,
         publisher: Option<&Principal>,
     ) -> usize {
         self.owners.insert(owner);
@@ -83,9 +83,9 @@ impl Batches {
             self.by_owner.resize_with(owner + 1, VecDeque::new);
         }
         let bytes = event.raw().len();
-        let batch = open_batch(shared, self.core, &mut self.by_owner[owner], bytes);
+        let batch = batch_with_capacity(shared, self.core, &mut self.by_owner[owner], bytes);
         if let Some(claim) = claim {
-            batch.claims.push(ClaimNote { event: u32::try_from(batch.batch.len()).unwrap_or(u32::MAX), ..claim });
+            batch.claims.push(ClaimChange { event: u32::try_from(batch.batch.len()).unwrap_or(u32::MAX), ..claim });
         }
         if publisher.is_some() || !batch.publishers.is_empty() {
             set_next_publisher(batch, publisher);
@@ -98,13 +98,13 @@ impl Batches {
     }
 
     /// Returns all batches, owner by owner.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (CoreId, &OwnedBatch)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (CoreId, &OwnerBatch)> {
         let of = |owner: CoreId| self.by_owner[usize::from(owner.0)].iter().map(move |batch| (owner, &**batch));
         self.owners.iter().flat_map(of)
     }
 
     /// Assigns recency ticks to the events and `receipt` to the batches. Returns the number of batches.
-    pub(super) fn seal(&mut self, shared: &Shared, receipt: Receipt) -> usize {
+    pub(super) fn seal(&mut self, shared: &Shared, receipt: BatchReceipt) -> usize {
         let first_tick = shared.take_ticks(self.events as usize);
         let mut sealed = 0;
         for owner in self.owners.iter() {
@@ -118,9 +118,9 @@ impl Batches {
     }
 
     /// Offers each owner's next batch, and keeps those that `offer` returns. Returns whether any was accepted.
-    pub(super) fn offer_each(
+    pub(super) fn offer_next_batches(
         &mut self,
-        mut offer: impl FnMut(CoreId, Box<OwnedBatch>) -> Option<Box<OwnedBatch>>,
+        mut offer: impl FnMut(CoreId, Box<OwnerBatch>) -> Option<Box<OwnerBatch>>,
     ) -> bool {
         let mut taken = false;
         for owner in self.owners.iter() {
@@ -139,7 +139,7 @@ impl Batches {
     }
 
     /// Passes all batches to `take`, owner by owner, and resets the counts.
-    pub(super) fn drain(&mut self, mut take: impl FnMut(CoreId, Box<OwnedBatch>)) {
+    pub(super) fn drain(&mut self, mut take: impl FnMut(CoreId, Box<OwnerBatch>)) {
         (self.events, self.bytes) = (0, 0);
         for owner in std::mem::take(&mut self.owners).iter() {
             while let Some(batch) = self.by_owner[usize::from(owner.0)].pop_front() {
@@ -151,12 +151,12 @@ impl Batches {
 
 /// Keeps the tables of POSTs that have been sent, so that the next POSTs need not allocate theirs.
 #[derive(Debug)]
-pub(super) struct SpareTables {
+pub(super) struct BatchTablePool {
     core: CoreId,
-    tables: Vec<Batches>,
+    tables: Vec<BatchesByOwner>,
 }
 
-impl SpareTables {
+impl BatchTablePool {
     const TABLES_MAX: usize = 4;
 
     pub(super) const fn new(core: CoreId) -> Self {
@@ -164,12 +164,12 @@ impl SpareTables {
     }
 
     /// Returns an empty table.
-    pub(super) fn take(&mut self) -> Batches {
-        self.tables.pop().unwrap_or_else(|| Batches::new(self.core))
+    pub(super) fn take(&mut self) -> BatchesByOwner {
+        self.tables.pop().unwrap_or_else(|| BatchesByOwner::new(self.core))
     }
 
     /// Keeps a table if there is capacity. Any batches in it are dropped.
-    pub(super) fn put(&mut self, mut table: Batches) {
+    pub(super) fn put(&mut self, mut table: BatchesByOwner) {
         if self.tables.len() < Self::TABLES_MAX {
             table.drain(|_, _| {});
             self.tables.push(table);
@@ -179,7 +179,7 @@ impl SpareTables {
 
 /// Sets the publisher of the event that is added to `owned` next.
 #[inline(never)]
-fn set_next_publisher(owned: &mut OwnedBatch, publisher: Option<&Principal>) {
+fn set_next_publisher(owned: &mut OwnerBatch, publisher: Option<&Principal>) {
     let (next, usage) = (owned.batch.len(), publisher.map(|publisher| &publisher.usage));
     if owned.publisher(next).map(Arc::as_ptr) != usage.map(Arc::as_ptr) {
         owned.publishers.push((next, usage.cloned()));
@@ -187,12 +187,12 @@ fn set_next_publisher(owned: &mut OwnedBatch, publisher: Option<&Principal>) {
 }
 
 /// Returns the last batch, after appending a new one if the event would not fit.
-fn open_batch<'a>(
+fn batch_with_capacity<'a>(
     shared: &Shared,
     core: CoreId,
-    batches: &'a mut VecDeque<Box<OwnedBatch>>,
+    batches: &'a mut VecDeque<Box<OwnerBatch>>,
     event_bytes: usize,
-) -> &'a mut OwnedBatch {
+) -> &'a mut OwnerBatch {
     let bytes_max = BATCH_BYTES.min(shared.limits.stage_bytes());
     let full = batches.back().is_none_or(|last| {
         last.batch.len() >= shared.budgets.batch_events

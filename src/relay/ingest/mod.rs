@@ -8,7 +8,7 @@
 //! 3. The 202 is sent when every batch has been acknowledged and the resulting evictions are done (`session_cap.rs`).
 //!    Each POST counts its own batches, because no session is evicted for it before the last one is buffered.
 //!
-//! POSTs of a single event share their batches (`merged.rs`).
+//! POSTs of a single event share their batches (`merged_posts.rs`).
 //!
 //! WebSocket events are collected and sent once per event loop iteration, or earlier if a message must not overtake
 //! them. A client that waits for them waits for all batches sent so far ([`Barrier`]).
@@ -19,8 +19,8 @@
 pub mod allowance;
 pub mod backpressure;
 mod batches;
-mod homes;
-mod merged;
+mod merged_posts;
+mod publisher_affinity;
 pub mod session_cap;
 
 use std::collections::{HashMap, VecDeque};
@@ -32,19 +32,19 @@ use crate::protocol::body::{BodyKind, BodyLines};
 use crate::protocol::owners::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
-use crate::wire::http1::answer::json_response;
-use crate::wire::json::{JsonFault, JsonFaultKind};
+use crate::wire::http1::response_value::json_response;
+use crate::wire::json::{JsonError, JsonErrorKind};
 use crate::wire::ndjson::{LINE_COST, is_blank};
 
-use super::error::Code;
-use super::event::{Event, EventFault, Parser, Scope, SlicedParse};
+use super::error::ErrorCode;
+use super::event::{Event, EventError, IncrementalParse, Parser, Scope};
 use crate::protocol::refusal::{self, HttpCode, Refusal};
-use crate::relay::ingest::batches::{Batches, SpareTables};
-use crate::relay::ingest::homes::PublisherHomes;
-use crate::relay::ingest::merged::MergedPosts;
-use crate::relay::ingest::session_cap::{DeferredReply, OwedEvictions, Publishers};
-use crate::relay::mail::claim::ClaimNote;
-use crate::relay::mail::{OwnedBatch, OwnerInput, Receipt};
+use crate::relay::ingest::batches::{BatchTablePool, BatchesByOwner};
+use crate::relay::ingest::merged_posts::MergedPosts;
+use crate::relay::ingest::publisher_affinity::PublisherAffinity;
+use crate::relay::ingest::session_cap::{DeferredReply, PendingEvictions, PublisherConns};
+use crate::relay::mail::claim::ClaimChange;
+use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput};
 use crate::relay::shared::Shared;
 
 /// Bytes of request bodies parsed per event loop iteration, including the cost of counting lines and skipping blank
@@ -57,7 +57,7 @@ const OFFERS_PER_TURN: usize = 1024;
 
 /// Tries to send a publisher's batch to an owner. Returns the batch if backpressure prevents that. A batch of
 /// merged POSTs has no single publisher, and must be sent.
-pub type Offer<'a> = dyn FnMut(Option<ConnId>, CoreId, Box<OwnedBatch>) -> Option<Box<OwnedBatch>> + 'a;
+pub type TrySendBatch<'a> = dyn FnMut(Option<ConnId>, CoreId, Box<OwnerBatch>) -> Option<Box<OwnerBatch>> + 'a;
 
 #[derive(Debug)]
 struct ParsingPost {
@@ -71,8 +71,8 @@ struct ParsingPost {
     excess_count: Option<usize>,
     event_bytes_max: usize,
     /// The parser state for the current line, if that line is large.
-    large: Option<SlicedParse>,
-    batches: Batches,
+    large: Option<IncrementalParse>,
+    batches: BatchesByOwner,
 }
 
 /// A validated POST with batches left to send.
@@ -80,7 +80,7 @@ struct ParsingPost {
 struct ValidatedPost {
     /// `None` for merged POSTs.
     conn: Option<ConnId>,
-    batches: Batches,
+    batches: BatchesByOwner,
 }
 
 /// How far parsing a POST has got.
@@ -96,7 +96,7 @@ enum ParseProgress {
 
 /// A POST whose batches are not all acknowledged.
 #[derive(Debug)]
-struct WaitingPost {
+struct UnacknowledgedPost {
     conn: ConnId,
     missing: usize,
     accepted: u32,
@@ -107,7 +107,7 @@ struct WaitingPost {
 
 #[derive(Debug)]
 pub struct PostParseOutcome {
-    pub refused: Vec<(ConnId, Code, Response)>,
+    pub refused: Vec<(ConnId, ErrorCode, Response)>,
     /// Connections whose NDJSON body contained no event.
     pub empty: Vec<ConnId>,
     /// The size of the largest line in bytes.
@@ -121,18 +121,18 @@ pub struct Ingest {
     ready: VecDeque<ValidatedPost>,
     next_job: u64,
     /// The unacknowledged POSTs, by job number.
-    waiting: HashMap<u64, WaitingPost>,
+    waiting: HashMap<u64, UnacknowledgedPost>,
     merged: MergedPosts,
-    homes: PublisherHomes,
-    spare_tables: SpareTables,
+    homes: PublisherAffinity,
+    spare_tables: BatchTablePool,
     /// The bodies that have been parsed in this iteration.
     spent_bodies: Vec<Vec<u8>>,
     /// WebSocket events that have not been sent yet.
-    websocket_events: Batches,
+    websocket_events: BatchesByOwner,
     /// Frames that wait for `websocket_events`. They join the barrier when those are sent.
     replies: Vec<(ConnId, Vec<u8>)>,
     /// Tracks the unacknowledged batches of WebSocket events.
-    barrier: Barrier<OwedEvictions>,
+    barrier: Barrier<PendingEvictions>,
     /// The largest event that the cluster can store. Unlimited outside a cluster.
     event_bytes_max: usize,
 }
@@ -146,10 +146,10 @@ impl Ingest {
             next_job: 0,
             waiting: HashMap::new(),
             merged: MergedPosts::new(core, cores),
-            homes: PublisherHomes::default(),
-            spare_tables: SpareTables::new(core),
+            homes: PublisherAffinity::default(),
+            spare_tables: BatchTablePool::new(core),
             spent_bodies: Vec::new(),
-            websocket_events: Batches::new(core),
+            websocket_events: BatchesByOwner::new(core),
             replies: Vec::new(),
             barrier: Barrier::new(cores),
             event_bytes_max: usize::MAX,
@@ -168,17 +168,17 @@ impl Ingest {
     }
 
     #[must_use]
-    pub fn has_jobs(&self) -> bool {
+    pub fn has_posts_to_parse(&self) -> bool {
         !self.jobs.is_empty()
     }
 
     #[must_use]
-    pub fn has_ready(&self) -> bool {
+    pub fn has_batches_to_send(&self) -> bool {
         !self.ready.is_empty()
     }
 
     #[must_use]
-    pub fn websocket_bytes(&self) -> usize {
+    pub fn unsent_websocket_bytes(&self) -> usize {
         self.websocket_events.bytes()
     }
 
@@ -186,7 +186,7 @@ impl Ingest {
         self.event_bytes_max
     }
 
-    pub(in crate::relay) fn limit_event_bytes(&mut self, bytes_max: usize) {
+    pub(in crate::relay) fn set_event_bytes_max(&mut self, bytes_max: usize) {
         self.event_bytes_max = bytes_max;
     }
 
@@ -204,7 +204,7 @@ impl Ingest {
         self.jobs.drain(..).map(|job| job.conn).chain(waiting.map(|post| post.conn))
     }
 
-    pub fn begin(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>, principal: Option<Arc<Principal>>) {
+    pub fn begin_post(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>, principal: Option<Arc<Principal>>) {
         let number = self.next_job;
         self.next_job += 1;
         self.jobs.push_back(ParsingPost {
@@ -222,7 +222,7 @@ impl Ingest {
 
     /// Parses queued bodies until this iteration's budget is spent. `may_merge` returns whether POSTs for an owner may
     /// share a batch now.
-    pub fn parse(
+    pub fn parse_posts(
         &mut self,
         shared: &Shared,
         parser: &mut Parser,
@@ -237,7 +237,7 @@ impl Ingest {
             let given = budget.min(PARSE_BYTES_PER_JOB);
             let (mut left, mut taken) = (given, 0);
             let mut merge = |conn, event: Event<'_>, by: Option<&Principal>| {
-                self.homes.note(&shared.owners, conn, &event);
+                self.homes.record_first_session(&shared.owners, conn, &event);
                 self.merged.try_add(shared, conn, event, by, may_merge)
             };
             let parsed = job.parse(shared, parser, &mut left, &mut merge, &mut |bytes| {
@@ -253,47 +253,49 @@ impl Ingest {
             let ParsingPost { number, conn, lines, excess_count, batches, .. } = job;
             self.spent_bodies.push(lines.into_body());
             match parsed {
-                Ok(ParseProgress::Complete) if batches.events() > 0 => {
+                Ok(ParseProgress::Complete) if batches.event_count() > 0 => {
                     self.queue_post(shared, number, conn, batches);
                     continue;
                 }
                 Ok(ParseProgress::Complete) => empty.push(conn),
-                Ok(_) if self.merged.is_full() => self.queue_merged(shared),
+                Ok(_) if self.merged.is_full() => self.queue_merged_posts(shared),
                 Ok(_) => {}
                 Err(refusal) => {
                     let figures = excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
-                    let response = refusal.response_with(Vec::new(), figures.as_slice().as_flattened());
+                    let response = refusal.response_with_numbers(Vec::new(), figures.as_slice().as_flattened());
                     refused.push((conn, refusal.code, response));
                 }
             }
             self.spare_tables.put(batches);
         }
-        self.queue_merged(shared);
+        self.queue_merged_posts(shared);
         PostParseOutcome { refused, empty, largest }
     }
 
     /// Returns where the session of a publisher's first single event is, the first time that this is known.
-    pub(in crate::relay) fn take_home(&mut self, conn: ConnId) -> Option<SessionHome> {
+    pub(in crate::relay) fn take_publisher_affinity(&mut self, conn: ConnId) -> Option<SessionHome> {
         self.homes.take(conn)
     }
 
-    /// Returns a body that [`Ingest::parse`] has finished with.
-    pub(in crate::relay) fn take_spent_body(&mut self) -> Option<Vec<u8>> {
+    /// Returns a body that [`Ingest::parse_posts`] has finished with.
+    pub(in crate::relay) fn take_parsed_body(&mut self) -> Option<Vec<u8>> {
         self.spent_bodies.pop()
     }
 
     /// Seals a validated POST and queues it for sending, after the merged POSTs that were parsed before it.
-    fn queue_post(&mut self, shared: &Shared, number: u64, conn: ConnId, mut batches: Batches) {
-        self.queue_merged(shared);
-        let missing = batches.seal(shared, Receipt::Post(number));
+    fn queue_post(&mut self, shared: &Shared, number: u64, conn: ConnId, mut batches: BatchesByOwner) {
+        self.queue_merged_posts(shared);
+        let missing = batches.seal(shared, BatchReceipt::Post(number));
         // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
-        self.waiting
-            .insert(number, WaitingPost { conn, missing, accepted: batches.events(), owed: 0, has_failed: false });
+        self.waiting.insert(
+            number,
+            UnacknowledgedPost { conn, missing, accepted: batches.event_count(), owed: 0, has_failed: false },
+        );
         self.ready.push_back(ValidatedPost { conn: Some(conn), batches });
     }
 
     /// Seals the merged POSTs, if there are any, and queues them for sending.
-    fn queue_merged(&mut self, shared: &Shared) {
+    fn queue_merged_posts(&mut self, shared: &Shared) {
         if let Some(batches) = self.merged.seal(shared, self.next_job, &mut self.spare_tables) {
             self.next_job += 1;
             self.ready.push_back(ValidatedPost { conn: None, batches });
@@ -302,14 +304,14 @@ impl Ingest {
 
     /// Offers batches round-robin, until none is accepted in a full round or the budget is spent. A batch that `offer`
     /// returns stays first in its queue.
-    pub fn offer_batches(&mut self, offer: &mut Offer<'_>) {
+    pub fn offer_batches(&mut self, offer: &mut TrySendBatch<'_>) {
         let mut refused = 0;
         for _ in 0..OFFERS_PER_TURN {
             if refused >= self.ready.len() {
                 return;
             }
             let Some(mut job) = self.ready.pop_front() else { return };
-            let taken = job.batches.offer_each(|owner, batch| offer(job.conn, owner, batch));
+            let taken = job.batches.offer_next_batches(|owner, batch| offer(job.conn, owner, batch));
             refused = if taken { 0 } else { refused + 1 };
             if job.batches.is_empty() {
                 self.spare_tables.put(job.batches);
@@ -321,14 +323,19 @@ impl Ingest {
 
     /// Handles an owner's acknowledgement of a batch that created `owed` sessions above the limit. After a POST's last
     /// batch, returns the evictions and the response that are due.
-    pub fn admitted(&mut self, owner: CoreId, receipt: Receipt, owed: usize) -> Option<OwedEvictions> {
-        let Receipt::Post(job) = receipt else {
-            self.barrier.acknowledged(usize::from(owner.0));
+    pub fn on_batch_acknowledged(
+        &mut self,
+        owner: CoreId,
+        receipt: BatchReceipt,
+        owed: usize,
+    ) -> Option<PendingEvictions> {
+        let BatchReceipt::Post(job) = receipt else {
+            self.barrier.record_ack(usize::from(owner.0));
             self.schedule_evictions(owed);
             return None;
         };
         if let Some(publishers) = self.merged.take_acknowledged(job, owner) {
-            return Some(OwedEvictions { owed, answer: Some(DeferredReply::Accepted(publishers)) });
+            return Some(PendingEvictions { owed, answer: Some(DeferredReply::Accepted(publishers)) });
         }
         let waiting = self.waiting.get_mut(&job)?;
         waiting.owed += owed;
@@ -336,14 +343,14 @@ impl Ingest {
         if waiting.missing > 0 {
             return None;
         }
-        let WaitingPost { conn, accepted, owed, has_failed, .. } = self.waiting.remove(&job)?;
-        let response = if has_failed { unstored_response() } else { accepted_response(accepted) };
-        Some(OwedEvictions { owed, answer: Some(DeferredReply::Response(conn, response)) })
+        let UnacknowledgedPost { conn, accepted, owed, has_failed, .. } = self.waiting.remove(&job)?;
+        let response = if has_failed { store_failed_response() } else { accepted_response(accepted) };
+        Some(PendingEvictions { owed, answer: Some(DeferredReply::Response(conn, response)) })
     }
 
     /// Records that an owner could not store a POST's batch, before it acknowledges the batch. Returns the publishers
     /// of merged POSTs, which the caller must refuse. Any other POST is refused after its last acknowledgement.
-    pub(in crate::relay) fn fail_post(&mut self, job: u64, owner: CoreId) -> Publishers {
+    pub(in crate::relay) fn fail_post(&mut self, job: u64, owner: CoreId) -> PublisherConns {
         if let Some(waiting) = self.waiting.get_mut(&job) {
             waiting.has_failed = true;
         }
@@ -364,32 +371,32 @@ impl Ingest {
             true
         });
         if !joined {
-            self.barrier.wait(OwedEvictions { owed, answer: None });
+            self.barrier.push_waiter(PendingEvictions { owed, answer: None });
         }
     }
 
     /// Schedules the evictions for a command that created `owed` sessions above the limit.
-    pub fn command_admitted(&mut self, owed: usize) {
+    pub fn on_command_admitted(&mut self, owed: usize) {
         self.schedule_evictions(owed);
     }
 
     /// Schedules a frame for when all WebSocket events received so far are buffered and their evictions are done.
     pub fn reply_after_websocket_events(&mut self, conn: ConnId, frame: Vec<u8>) {
         self.replies.push((conn, frame));
-        if self.websocket_events.events() == 0 {
+        if self.websocket_events.event_count() == 0 {
             self.move_replies_to_barrier();
         }
     }
 
     fn move_replies_to_barrier(&mut self) {
         for (conn, frame) in self.replies.drain(..) {
-            self.barrier.wait(OwedEvictions { owed: 0, answer: Some(DeferredReply::Windowed(conn, frame)) });
+            self.barrier.push_waiter(PendingEvictions { owed: 0, answer: Some(DeferredReply::Windowed(conn, frame)) });
         }
     }
 
     /// Returns the next evictions or frame whose preceding WebSocket events are all buffered.
-    pub fn take_websocket_evictions(&mut self) -> Option<OwedEvictions> {
-        self.barrier.take()
+    pub fn take_websocket_evictions(&mut self) -> Option<PendingEvictions> {
+        self.barrier.pop_ready()
     }
 
     /// Adds a WebSocket event to its owner's batch, and sets the event index in `claim`.
@@ -397,7 +404,7 @@ impl Ingest {
         &mut self,
         shared: &Shared,
         event: Event<'_>,
-        claim: Option<ClaimNote>,
+        claim: Option<ClaimChange>,
         publisher: Option<&Principal>,
     ) {
         self.websocket_events.push(shared, event, claim, publisher);
@@ -405,12 +412,12 @@ impl Ingest {
 
     /// Passes the batches of WebSocket events to `take`.
     pub fn flush_websocket_events(&mut self, shared: &Shared, take: &mut dyn FnMut(CoreId, OwnerInput)) {
-        if self.websocket_events.events() == 0 {
+        if self.websocket_events.event_count() == 0 {
             return;
         }
-        self.websocket_events.seal(shared, Receipt::Live);
+        self.websocket_events.seal(shared, BatchReceipt::Live);
         self.websocket_events.drain(|owner, batch| {
-            self.barrier.hand_over(usize::from(owner.0));
+            self.barrier.record_sent(usize::from(owner.0));
             take(owner, OwnerInput::Events(batch));
         });
         self.move_replies_to_barrier();
@@ -419,16 +426,16 @@ impl Ingest {
 
 impl ParsingPost {
     /// Continues counting the body's events. Returns whether the count is complete.
-    fn count(&mut self, events_max: usize, budget: &mut usize) -> Result<bool, Refusal<Code>> {
+    fn count_events(&mut self, events_max: usize, budget: &mut usize) -> Result<bool, Refusal<ErrorCode>> {
         match self.lines.count(usize::MAX, budget) {
             None => Ok(self.lines.is_counted()),
             Some(0) if self.kind == BodyKind::Single => {
-                let empty = Refusal::new(Code::InvalidJson, "the body contains no event");
+                let empty = Refusal::new(ErrorCode::InvalidJson, "the body contains no event");
                 Err(Refusal { line: Some(1), ..empty })
             }
             Some(lines) if lines > events_max => {
                 self.excess_count = Some(lines);
-                Err(Refusal::new(Code::TooManyEvents, self.lines.explain_excess(events_max)))
+                Err(Refusal::new(ErrorCode::TooManyEvents, self.lines.describe_too_many_lines(events_max)))
             }
             Some(_) => Ok(true),
         }
@@ -443,12 +450,12 @@ impl ParsingPost {
         budget: &mut usize,
         merge: &mut dyn FnMut(ConnId, Event<'_>, Option<&Principal>) -> bool,
         on_line: &mut dyn FnMut(usize),
-    ) -> Result<ParseProgress, Refusal<Code>> {
-        if !self.count(shared.limits.batch_events_max, budget)? {
+    ) -> Result<ParseProgress, Refusal<ErrorCode>> {
+        if !self.count_events(shared.limits.batch_events_max, budget)? {
             return Ok(ParseProgress::Partial);
         }
         while *budget > 0
-            && let Some((number, line)) = self.lines.line()
+            && let Some((number, line)) = self.lines.current_line()
         {
             let parsed = if line.len() < shared.budgets.large_bytes {
                 *budget = budget.saturating_sub(line.len() + 1 + LINE_COST);
@@ -465,44 +472,49 @@ impl ParsingPost {
             match parsed {
                 Ok(event) if event.scope() == Scope::Command => {
                     let detail = "commands cannot be sent by POST; send them over the WebSocket at /socket";
-                    let refusal = Refusal::new(Code::ControlRequiresDuplex, detail);
+                    let refusal = Refusal::new(ErrorCode::ControlRequiresDuplex, detail);
                     return Err(Refusal { line: Some(number), ..refusal });
                 }
                 Ok(event) if event.raw().len() > self.event_bytes_max => {
                     return Err(Refusal { line: Some(number), ..event_too_large(self.event_bytes_max) });
                 }
-                Ok(event) if self.principal.as_ref().is_some_and(|by| !ActivityGrants::of(by).may_publish(&event)) => {
-                    return Err(Refusal { line: Some(number), ..Refusal::new(Code::NotGranted, NO_PUBLISH) });
+                Ok(event)
+                    if self
+                        .principal
+                        .as_ref()
+                        .is_some_and(|by| !ActivityGrants::for_principal(by).may_publish(&event)) =>
+                {
+                    return Err(Refusal { line: Some(number), ..Refusal::new(ErrorCode::NotGranted, NO_PUBLISH) });
                 }
                 Ok(event) => {
                     let publisher = self.principal.as_deref();
-                    let is_only = self.batches.events() == 0 && self.lines.is_last();
+                    let is_only = self.batches.event_count() == 0 && self.lines.is_last();
                     if is_only && line.len() < shared.budgets.large_bytes && merge(self.conn, event, publisher) {
                         return Ok(ParseProgress::Merged);
                     }
                     self.batches.push(shared, event, None, publisher);
                 }
-                Err(EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, .. })) => {}
+                Err(EventError::Json(JsonError { kind: JsonErrorKind::Empty, .. })) => {}
                 Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
-                Err(fault) => return Err(refusal_of(&fault, &self.lines, number)),
+                Err(fault) => return Err(invalid_event_rejection(&fault, &self.lines, number)),
             }
             self.large = None;
             self.lines.advance();
         }
-        Ok(if self.lines.line().is_none() { ParseProgress::Complete } else { ParseProgress::Partial })
+        Ok(if self.lines.current_line().is_none() { ParseProgress::Complete } else { ParseProgress::Partial })
     }
 }
 
 #[cold]
-pub(in crate::relay) fn event_too_large(bytes_max: usize) -> Refusal<Code> {
+pub(in crate::relay) fn event_too_large(bytes_max: usize) -> Refusal<ErrorCode> {
     let detail = format!("NATS (max_payload or max_msg_size) limits one event to {bytes_max} bytes");
-    Refusal::new(Code::EventTooLarge, detail)
+    Refusal::new(ErrorCode::EventTooLarge, detail)
 }
 
 #[cold]
-pub(in crate::relay) fn unstored_response() -> Response {
+pub(in crate::relay) fn store_failed_response() -> Response {
     let detail = "the relay cannot write its history, perhaps because the disk is full; retry with the same event ids";
-    Refusal::new(HttpCode::Busy, detail).response(refusal::come_back_later())
+    Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
 }
 
 pub(in crate::relay) fn accepted_response(count: u32) -> Response {
@@ -516,15 +528,15 @@ fn is_unicode_blank(line: &[u8]) -> bool {
         && std::str::from_utf8(line).is_ok_and(|line| line.chars().all(|c| c.is_whitespace() || c == '\u{feff}'))
 }
 
-const BLANK: EventFault = EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, at: 0 });
+const BLANK: EventError = EventError::Json(JsonError { kind: JsonErrorKind::Empty, at: 0 });
 
 #[cold]
-fn refusal_of(fault: &EventFault, lines: &BodyLines, line: u64) -> Refusal<Code> {
+fn invalid_event_rejection(fault: &EventError, lines: &BodyLines, line: u64) -> Refusal<ErrorCode> {
     let code = match fault {
-        EventFault::Json(_) => Code::InvalidJson,
-        EventFault::NotAnObject | EventFault::Undotted | EventFault::Invalid { .. } => Code::InvalidEvent,
+        EventError::Json(_) => ErrorCode::InvalidJson,
+        EventError::NotAnObject | EventError::Undotted | EventError::Invalid { .. } => ErrorCode::InvalidEvent,
     };
-    Refusal { line: Some(line), ..Refusal::new(code, lines.explain(fault, fault.json())) }
+    Refusal { line: Some(line), ..Refusal::new(code, lines.describe_error(fault, fault.json_error())) }
 }
 
 #[cfg(test)]
@@ -533,25 +545,25 @@ mod tests {
     use crate::limits::Limits;
     use crate::relay::event::testing::with_event;
 
-    fn conn(slot: usize) -> ConnId {
+    fn conn_id(slot: usize) -> ConnId {
         ConnId { slot: slot as u32, generation: 0 }
     }
 
-    fn event_of(session: &str) -> String {
+    fn event_json(session: &str) -> String {
         with_event(&format!(r#""type":"run.started","session":"{session}","seq":1"#), |event| {
             String::from_utf8_lossy(event.raw()).into_owned()
         })
     }
 
     /// A batch as it was offered: its publisher, its owner and itself.
-    type Offered = (Option<ConnId>, CoreId, Box<OwnedBatch>);
+    type OfferedBatch = (Option<ConnId>, CoreId, Box<OwnerBatch>);
 
     /// Posts each body from the connection with the body's index, and runs one iteration.
-    fn post(ingest: &mut Ingest, shared: &Shared, bodies: &[String], may_merge: bool) -> Vec<Offered> {
+    fn post_bodies(ingest: &mut Ingest, shared: &Shared, bodies: &[String], may_merge: bool) -> Vec<OfferedBatch> {
         for (slot, body) in bodies.iter().enumerate() {
-            ingest.begin(conn(slot), BodyKind::Lines, body.clone().into_bytes(), None);
+            ingest.begin_post(conn_id(slot), BodyKind::Lines, body.clone().into_bytes(), None);
         }
-        ingest.parse(shared, &mut Parser::new(shared.fingerprinter.clone()), &|_| may_merge);
+        ingest.parse_posts(shared, &mut Parser::new(shared.fingerprinter.clone()), &|_| may_merge);
         let mut offered = Vec::new();
         ingest.offer_batches(&mut |conn, owner, batch| {
             offered.push((conn, owner, batch));
@@ -560,59 +572,59 @@ mod tests {
         offered
     }
 
-    fn sizes(offered: &[Offered]) -> Vec<(Option<ConnId>, usize)> {
+    fn batch_sizes(offered: &[OfferedBatch]) -> Vec<(Option<ConnId>, usize)> {
         offered.iter().map(|(conn, _, owned)| (*conn, owned.batch.len())).collect()
     }
 
     #[test]
     fn single_event_posts_share_a_batch_and_keep_their_order_among_other_posts() {
         let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(CoreId(0), 1));
-        let [a, b, c, d, e] = ["a", "b", "c", "d", "e"].map(event_of);
+        let [a, b, c, d, e] = ["a", "b", "c", "d", "e"].map(event_json);
         let bodies = [a.clone(), format!("{a}\n{{"), format!("{b}\n"), format!("{c}\n{d}"), e];
-        let offered = post(&mut ingest, &shared, &bodies, true);
-        assert_eq!(sizes(&offered), [(None, 2), (Some(conn(3)), 2), (None, 1)]);
+        let offered = post_bodies(&mut ingest, &shared, &bodies, true);
+        assert_eq!(batch_sizes(&offered), [(None, 2), (Some(conn_id(3)), 2), (None, 1)]);
         assert_eq!(offered.iter().map(|(.., owned)| owned.first_tick).collect::<Vec<_>>(), [1, 3, 5]);
         let answers = [
-            DeferredReply::Accepted(vec![conn(0), conn(2)].into()),
-            DeferredReply::Response(conn(3), accepted_response(2)),
-            DeferredReply::Accepted(vec![conn(4)].into()),
+            DeferredReply::Accepted(vec![conn_id(0), conn_id(2)].into()),
+            DeferredReply::Response(conn_id(3), accepted_response(2)),
+            DeferredReply::Accepted(vec![conn_id(4)].into()),
         ];
         for ((_, owner, owned), answer) in offered.into_iter().zip(answers) {
             assert!(!ingest.is_idle());
-            let due = ingest.admitted(owner, owned.acknowledge.unwrap(), 1);
-            assert_eq!(due, Some(OwedEvictions { owed: 1, answer: Some(answer) }));
+            let due = ingest.on_batch_acknowledged(owner, owned.acknowledge.unwrap(), 1);
+            assert_eq!(due, Some(PendingEvictions { owed: 1, answer: Some(answer) }));
         }
         assert!(ingest.is_idle());
     }
 
     #[test]
-    fn posts_are_not_merged_under_backpressure_or_above_the_iteration_share() {
+    fn posts_are_not_merged_under_backpressure_or_above_the_per_iteration_limit() {
         let limits = Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() };
-        let (shared, bodies) = (Shared::new(limits, 1, false), vec![event_of("a"); 20]);
-        let alone = |slots: std::ops::Range<usize>| slots.map(|slot| (Some(conn(slot)), 1)).collect::<Vec<_>>();
-        assert_eq!(sizes(&post(&mut Ingest::new(CoreId(0), 1), &shared, &bodies, false)), alone(0..20));
+        let (shared, bodies) = (Shared::new(limits, 1, false), vec![event_json("a"); 20]);
+        let alone = |slots: std::ops::Range<usize>| slots.map(|slot| (Some(conn_id(slot)), 1)).collect::<Vec<_>>();
+        assert_eq!(batch_sizes(&post_bodies(&mut Ingest::new(CoreId(0), 1), &shared, &bodies, false)), alone(0..20));
         let (merged, mut ingest) = (1024 / bodies[0].len(), Ingest::new(CoreId(0), 1));
         for _iteration in 0..2 {
-            let offered = post(&mut ingest, &shared, &bodies, true);
-            assert_eq!(sizes(&offered), [vec![(None, merged)], alone(merged..20)].concat());
+            let offered = post_bodies(&mut ingest, &shared, &bodies, true);
+            assert_eq!(batch_sizes(&offered), [vec![(None, merged)], alone(merged..20)].concat());
         }
     }
 
     #[test]
     fn each_merged_post_is_answered_once_by_its_own_owner() {
         let (shared, mut ingest) = (Shared::new(Limits::default(), 8, false), Ingest::new(CoreId(0), 8));
-        let bodies: Vec<_> = (0..200).map(|slot| event_of(&slot.to_string())).collect();
+        let bodies: Vec<_> = (0..200).map(|slot| event_json(&slot.to_string())).collect();
         let mut answered = Vec::new();
-        for (_, owner, owned) in post(&mut ingest, &shared, &bodies, true).into_iter().rev() {
+        for (_, owner, owned) in post_bodies(&mut ingest, &shared, &bodies, true).into_iter().rev() {
             assert!(owned.batch.len() <= 8, "{} events in one batch", owned.batch.len());
             let publishers: Vec<_> =
-                owned.batch.events().map(|event| conn(event.session().unwrap().parse().unwrap())).collect();
-            let due = ingest.admitted(owner, owned.acknowledge.unwrap(), 0).unwrap();
+                owned.batch.events().map(|event| conn_id(event.session().unwrap().parse().unwrap())).collect();
+            let due = ingest.on_batch_acknowledged(owner, owned.acknowledge.unwrap(), 0).unwrap();
             assert_eq!(due.answer, Some(DeferredReply::Accepted(publishers.clone().into())));
             answered.extend(publishers);
         }
         answered.sort_unstable();
-        assert_eq!(answered, (0..200).map(conn).collect::<Vec<_>>());
+        assert_eq!(answered, (0..200).map(conn_id).collect::<Vec<_>>());
         assert!(ingest.is_idle());
     }
 
@@ -623,25 +635,25 @@ mod tests {
             with_event(r#""type":"run.started","session":"a","seq":1"#, |event| {
                 ingest.push_websocket_event(&shared, event, None, None);
             });
-            ingest.reply_after_websocket_events(conn(slot), Vec::new());
+            ingest.reply_after_websocket_events(conn_id(slot), Vec::new());
         }
         assert_eq!(ingest.take_websocket_evictions(), None, "the events are not sent yet");
         let mut batches = 0;
         ingest.flush_websocket_events(&shared, &mut |_, _| batches += 1);
         assert_eq!(batches, 1);
         assert_eq!(ingest.take_websocket_evictions(), None, "the events are not buffered yet");
-        ingest.admitted(CoreId(0), Receipt::Live, 0);
+        ingest.on_batch_acknowledged(CoreId(0), BatchReceipt::Live, 0);
         for slot in 0..2 {
             let answer = ingest.take_websocket_evictions().unwrap().answer;
-            assert_eq!(answer, Some(DeferredReply::Windowed(conn(slot), Vec::new())));
+            assert_eq!(answer, Some(DeferredReply::Windowed(conn_id(slot), Vec::new())));
         }
         assert!(ingest.is_idle());
     }
 
     #[test]
-    fn owed_evictions_merge_with_earlier_ones_but_not_with_a_reply() {
+    fn pending_evictions_merge_with_earlier_ones_but_not_with_a_reply() {
         let mut ingest = Ingest::new(CoreId(0), 1);
-        ingest.barrier.hand_over(0);
+        ingest.barrier.record_sent(0);
         let conn = ConnId { slot: 1, generation: 0 };
         ingest.schedule_evictions(1);
         ingest.schedule_evictions(2);
@@ -650,10 +662,10 @@ mod tests {
         ingest.schedule_evictions(0);
         ingest.schedule_evictions(4);
         assert_eq!(ingest.take_websocket_evictions(), None, "nothing is admitted");
-        ingest.barrier.acknowledged(0);
+        ingest.barrier.record_ack(0);
         let answer = Some(DeferredReply::Windowed(conn, Vec::new()));
         for (owed, answer) in [(1, None), (5, None), (0, answer), (4, None)] {
-            assert_eq!(ingest.take_websocket_evictions(), Some(OwedEvictions { owed, answer }));
+            assert_eq!(ingest.take_websocket_evictions(), Some(PendingEvictions { owed, answer }));
         }
         assert!(ingest.is_idle());
     }

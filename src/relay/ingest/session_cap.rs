@@ -34,31 +34,31 @@ use crate::engine::service::{ConnId, CoreId, Response};
 use crate::relay::shared::Shared;
 
 /// The connections of the POSTs that shared a batch.
-pub type Publishers = SmallVec<[ConnId; 4]>;
+pub type PublisherConns = SmallVec<[ConnId; 4]>;
 
 /// A deferred reply to a client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DeferredReply {
     Response(ConnId, Response),
     /// The 202 for each of several POSTs of one event.
-    Accepted(Publishers),
+    Accepted(PublisherConns),
     /// A WebSocket frame, after which reading from the connection resumes.
     Frame(ConnId, Vec<u8>),
-    /// A WebSocket frame that counts towards its connection's window (`party/window.rs`).
+    /// A WebSocket frame that counts towards its connection's window (`websocket/reply_window.rs`).
     Windowed(ConnId, Vec<u8>),
 }
 
 /// The evictions that buffered events require, and the reply that waits for them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct OwedEvictions {
+pub struct PendingEvictions {
     /// The number of sessions created above the limit.
     pub owed: usize,
     pub answer: Option<DeferredReply>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum CapStep {
-    /// Ask the core to evict its oldest session if that has this tick, then call [`SessionCap::evicted`].
+pub enum SessionCapAction {
+    /// Ask the core to evict its oldest session if that has this tick, then call [`SessionCap::on_eviction_result`].
     Evict(CoreId, u64),
     Answer(DeferredReply),
 }
@@ -66,13 +66,13 @@ pub enum CapStep {
 /// One core's queue of evictions and of the replies that wait for them.
 #[derive(Debug, Default)]
 pub struct SessionCap {
-    due: VecDeque<OwedEvictions>,
+    due: VecDeque<PendingEvictions>,
     /// Whether an eviction for the first entry is reserved and in flight.
     claimed: bool,
 }
 
 impl SessionCap {
-    pub fn push(&mut self, settlement: OwedEvictions) {
+    pub fn push(&mut self, settlement: PendingEvictions) {
         self.due.push_back(settlement);
     }
 
@@ -88,7 +88,7 @@ impl SessionCap {
 
     /// Returns the next action. Returns `None` if nothing is due, if an eviction is in flight, or if another core has
     /// evicted a session but not yet counted it, in which case the next iteration retries.
-    pub fn step(&mut self, shared: &Shared) -> Option<CapStep> {
+    pub fn next_action(&mut self, shared: &Shared) -> Option<SessionCapAction> {
         while !self.claimed {
             let first = self.due.front_mut()?;
             if first.owed > 0 && shared.claim_eviction() {
@@ -97,18 +97,18 @@ impl SessionCap {
                     return None;
                 };
                 self.claimed = true;
-                return Some(CapStep::Evict(core, tick));
+                return Some(SessionCapAction::Evict(core, tick));
             }
             // No eviction is owed, or the memory budget or other cores have already brought the count within the limit.
             if let Some(answer) = self.due.pop_front().and_then(|settlement| settlement.answer) {
-                return Some(CapStep::Answer(answer));
+                return Some(SessionCapAction::Answer(answer));
             }
         }
         None
     }
 
     /// Records whether the requested eviction took place.
-    pub fn evicted(&mut self, shared: &Shared, done: bool) {
+    pub fn on_eviction_result(&mut self, shared: &Shared, done: bool) {
         debug_assert!(self.claimed, "an eviction was reported that was not requested");
         self.claimed = false;
         if !done {
@@ -129,77 +129,77 @@ mod tests {
 
     use super::*;
 
-    fn shared(sessions_max: usize, cores: usize) -> Shared {
+    fn shared_state(sessions_max: usize, cores: usize) -> Shared {
         Shared::new(Limits { sessions_max, ..Limits::default() }, cores, false)
     }
 
-    fn frame(n: u32) -> DeferredReply {
+    fn deferred_frame(n: u32) -> DeferredReply {
         DeferredReply::Frame(ConnId { slot: n, generation: 0 }, Vec::new())
     }
 
-    fn owing(owed: usize, n: u32) -> OwedEvictions {
-        OwedEvictions { owed, answer: Some(frame(n)) }
+    fn pending_evictions(owed: usize, n: u32) -> PendingEvictions {
+        PendingEvictions { owed, answer: Some(deferred_frame(n)) }
     }
 
     #[test]
-    fn an_answer_waits_for_its_evictions_and_for_those_before_it() {
-        let shared = shared(2, 2);
+    fn a_reply_waits_for_its_own_and_all_earlier_evictions() {
+        let shared = shared_state(2, 2);
         let over: Vec<bool> = (0..5).map(|_| shared.session_created()).collect();
         assert_eq!(over, [false, false, true, true, true]);
         shared.publish_oldest(CoreId(0), Some(7));
         shared.publish_oldest(CoreId(1), Some(5));
         let mut cap = SessionCap::default();
-        cap.push(owing(2, 1));
-        cap.push(owing(1, 2));
-        cap.push(owing(0, 3));
-        assert_eq!(cap.step(&shared), Some(CapStep::Evict(CoreId(1), 5)));
-        assert_eq!(cap.step(&shared), None, "only one eviction may run at a time");
+        cap.push(pending_evictions(2, 1));
+        cap.push(pending_evictions(1, 2));
+        cap.push(pending_evictions(0, 3));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(1), 5)));
+        assert_eq!(cap.next_action(&shared), None, "only one eviction may run at a time");
         assert!(!cap.has_work());
         shared.publish_oldest(CoreId(1), Some(9));
-        cap.evicted(&shared, true);
-        assert_eq!(cap.step(&shared), Some(CapStep::Evict(CoreId(0), 7)));
+        cap.on_eviction_result(&shared, true);
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(0), 7)));
         shared.publish_oldest(CoreId(0), None);
-        cap.evicted(&shared, true);
-        assert_eq!(cap.step(&shared), Some(CapStep::Answer(frame(1))));
-        assert_eq!(cap.step(&shared), Some(CapStep::Evict(CoreId(1), 9)));
-        cap.evicted(&shared, true);
-        assert_eq!(cap.step(&shared), Some(CapStep::Answer(frame(2))));
-        assert_eq!(cap.step(&shared), Some(CapStep::Answer(frame(3))));
-        assert_eq!(cap.step(&shared), None);
+        cap.on_eviction_result(&shared, true);
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(deferred_frame(1))));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(1), 9)));
+        cap.on_eviction_result(&shared, true);
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(deferred_frame(2))));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(deferred_frame(3))));
+        assert_eq!(cap.next_action(&shared), None);
         assert!(cap.is_idle());
         assert_eq!(shared.sessions(), 2);
     }
 
     /// Sets up one core with two sessions and a limit of one, whose eviction request is in flight.
-    fn asked_to_evict() -> (Shared, SessionCap) {
-        let shared = shared(1, 1);
+    fn cap_with_eviction_in_flight() -> (Shared, SessionCap) {
+        let shared = shared_state(1, 1);
         assert_eq!((shared.session_created(), shared.session_created()), (false, true));
         shared.publish_oldest(CoreId(0), Some(1));
         let mut cap = SessionCap::default();
-        cap.push(owing(1, 1));
-        assert_eq!(cap.step(&shared), Some(CapStep::Evict(CoreId(0), 1)));
+        cap.push(pending_evictions(1, 1));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(0), 1)));
         (shared, cap)
     }
 
     #[test]
-    fn a_victim_that_was_written_again_is_replaced() {
-        let (shared, mut cap) = asked_to_evict();
+    fn another_session_is_evicted_if_the_chosen_one_was_written_again() {
+        let (shared, mut cap) = cap_with_eviction_in_flight();
         assert_eq!(shared.sessions(), 1, "a session that is being evicted should not be counted");
         shared.publish_oldest(CoreId(0), Some(2));
-        cap.evicted(&shared, false);
+        cap.on_eviction_result(&shared, false);
         assert_eq!(shared.sessions(), 2);
-        assert_eq!(cap.step(&shared), Some(CapStep::Evict(CoreId(0), 2)));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(0), 2)));
     }
 
     #[test]
     fn an_eviction_for_memory_also_satisfies_the_session_limit() {
-        let (shared, mut cap) = asked_to_evict();
+        let (shared, mut cap) = cap_with_eviction_in_flight();
         // The memory budget evicts both sessions before the request is handled, so the count is briefly negative.
         shared.session_evicted();
         shared.session_evicted();
         assert!(!shared.claim_eviction());
-        cap.evicted(&shared, false);
-        assert_eq!(cap.step(&shared), Some(CapStep::Answer(frame(1))));
+        cap.on_eviction_result(&shared, false);
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(deferred_frame(1))));
         assert_eq!(shared.sessions(), 0);
     }
 
@@ -209,7 +209,7 @@ mod tests {
         const CORES: u16 = 4;
         const MAX: usize = 16;
         const ROUNDS: u64 = 2000;
-        let shared = shared(MAX, usize::from(CORES));
+        let shared = shared_state(MAX, usize::from(CORES));
         let held: Vec<Mutex<BTreeSet<u64>>> = (0..CORES).map(|_| Mutex::default()).collect();
         // Like an owner, change the sessions and publish the oldest tick before counting.
         let evict = |core: CoreId, tick: u64| {
@@ -229,7 +229,7 @@ mod tests {
                     shared.publish_oldest(core, held.first().copied());
                     owed += usize::from(shared.session_created());
                 }
-                cap.push(OwedEvictions { owed, answer: None });
+                cap.push(PendingEvictions { owed, answer: None });
                 if round % 50 == 0
                     && let Some((core, tick)) = shared.oldest()
                     && evict(core, tick)
@@ -237,9 +237,9 @@ mod tests {
                     shared.session_evicted();
                 }
                 while !cap.is_idle() {
-                    if let Some(CapStep::Evict(core, tick)) = cap.step(&shared) {
+                    if let Some(SessionCapAction::Evict(core, tick)) = cap.next_action(&shared) {
                         let done = evict(core, tick);
-                        cap.evicted(&shared, done);
+                        cap.on_eviction_result(&shared, done);
                     }
                 }
             }

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::Sender;
 
-use super::OwnedBatch;
-use super::erase::Erasure;
-use super::page::PageRequest;
+use super::OwnerBatch;
+use super::erase::EraseRequest;
+use super::replay_page::PageRequest;
 use crate::engine::service::CoreId;
 use crate::store::history::QuestionChange;
 
@@ -28,12 +28,12 @@ pub(crate) struct ArchiveStatus {
 
 impl ArchiveStatus {
     /// Returns the highest number that has been committed. Events that are sent to the thread later get higher ones.
-    pub(crate) fn committed(&self) -> u64 {
+    pub(crate) fn last_committed_arrival(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
 
     /// Returns the number of the last event that arrived out of order.
-    pub(crate) fn disordered(&self) -> u64 {
+    pub(crate) fn last_out_of_order_arrival(&self) -> u64 {
         self.disordered.load(Ordering::Acquire)
     }
 
@@ -46,10 +46,10 @@ impl ArchiveStatus {
 /// A message from an owner to the history thread. Writes and erasures are answered in order.
 #[derive(Debug)]
 pub(crate) enum ArchiveRequest {
-    Write(Box<OwnedBatch>),
-    Erase(Box<Erasure>),
+    Write(Box<OwnerBatch>),
+    Erase(Box<EraseRequest>),
     /// Answer the client on the given core once the files no longer hold the erased session.
-    ConfirmErasure(CoreId, Box<Erasure>),
+    ConfirmErasure(CoreId, Box<EraseRequest>),
     /// Read a page for a client on the given core.
     Read(CoreId, Box<PageRequest>),
     /// Update the list of open questions. This has no answer.
@@ -59,11 +59,11 @@ pub(crate) enum ArchiveRequest {
 /// The answer of the history thread to a write or an erasure.
 #[derive(Debug)]
 #[allow(clippy::vec_box, reason = "the batches arrive and leave in boxes")]
-pub enum ArchiveMail {
+pub enum ArchiveResponse {
     /// To the owner: its oldest unanswered batches, with their arrival numbers.
-    Written(Vec<Box<OwnedBatch>>),
+    Written(Vec<Box<OwnerBatch>>),
     /// To the owner: its oldest unanswered batches, none of which was stored.
-    NotWritten(Vec<Box<OwnedBatch>>),
+    NotWritten(Vec<Box<OwnerBatch>>),
     /// To the owner: its oldest unanswered request, an erasure. Unless it has failed, no read finds the session now.
-    Erased(Box<Erasure>),
+    Erased(Box<EraseRequest>),
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId};
-use crate::relay::event::loose;
+use crate::relay::event::js_coercion;
 use crate::wire::json::{self, Value};
 
 /// The most claimants that one contested claim or command probes. Otherwise many publishers of one session would cause
@@ -12,14 +12,14 @@ pub(crate) const PROBED_CLAIMANTS_MAX: usize = 4;
 
 /// What a hello says about commands for its client. All of the client's claims share it.
 #[derive(Debug, Clone, Default)]
-pub struct Control {
+pub struct ControlCapabilities {
     /// The JSON text of `capabilities.control`. Commands are rare, so it is parsed again for each.
     declared: Option<Arc<str>>,
     /// The client's key, if its claims can be restored after a reconnect.
     client: Option<Arc<str>>,
 }
 
-impl Control {
+impl ControlCapabilities {
     /// Wraps the declared JSON text, if any.
     #[must_use]
     pub fn new(declared: Option<&str>) -> Self {
@@ -30,7 +30,7 @@ impl Control {
         Self { client: client.map(Arc::from), ..self }
     }
 
-    pub(crate) fn client(&self) -> Option<&str> {
+    pub(crate) fn client_key(&self) -> Option<&str> {
         self.client.as_deref()
     }
 
@@ -49,7 +49,9 @@ impl Control {
     /// Returns whether the claimant takes commands of this type. One that declares no `accepts` takes all of them.
     #[must_use]
     pub fn accepts(&self, kind: &str) -> bool {
-        let Some(declared) = self.declared_accepts().filter(|accepts| loose::is_truthy(*accepts)) else { return true };
+        let Some(declared) = self.declared_accepts().filter(|accepts| js_coercion::is_truthy(*accepts)) else {
+            return true;
+        };
         match declared.string() {
             Some(list) => list.contains(kind),
             None => declared.elements().any(|declared| declared.string().as_deref() == Some(kind)),
@@ -59,18 +61,18 @@ impl Control {
 
 /// A claim that an event of a batch makes or ends.
 #[derive(Debug, Clone)]
-pub struct ClaimNote {
+pub struct ClaimChange {
     /// Index of the event in its batch.
     pub event: u32,
     /// The claiming connection, on the core the batch comes from.
     pub conn: ConnId,
     /// The session and the client's capabilities if the claim begins, or `None` if it ends.
-    pub begins: Option<(Arc<str>, Control)>,
+    pub begins: Option<(Arc<str>, ControlCapabilities)>,
 }
 
 /// A change to the claims on a session, anywhere in a cluster.
 #[derive(Debug)]
-pub struct ClaimNews {
+pub struct ClusterClaimUpdate {
     pub(crate) session: Box<str>,
     /// The claimant's key, if it has one.
     pub(crate) client: Option<Box<str>>,
@@ -84,7 +86,7 @@ pub struct Claimant {
     /// The connection and its core.
     pub at: (CoreId, ConnId),
     /// The client's declared command capabilities.
-    pub control: Control,
+    pub control: ControlCapabilities,
 }
 
 impl PartialEq for Claimant {

@@ -11,9 +11,9 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::Batch;
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::claim::ClaimNews;
-use crate::relay::mail::page::{CachedSession, PageRequest};
-use crate::relay::mail::{Command, OwnedBatch, Receipt};
+use crate::relay::mail::claim::ClusterClaimUpdate;
+use crate::relay::mail::replay_page::{CachedSession, PageRequest};
+use crate::relay::mail::{BatchReceipt, Command, OwnerBatch};
 use crate::relay::questions::QuestionTable;
 
 /// State that the cores share with the cluster thread.
@@ -21,7 +21,7 @@ pub(crate) struct ClusterLink {
     /// Sends a core's request to the thread. It never blocks.
     pub send: Box<dyn Fn(CoreId, ClusterRequest) + Send + Sync>,
     /// The bytes of published events that have not come back from the stream yet.
-    pub queued: ByteCount,
+    pub queued: SharedByteCount,
     pub queued_bytes_max: usize,
     /// The largest event that fits in a NATS message.
     pub event_bytes_max: AtomicUsize,
@@ -44,9 +44,9 @@ impl fmt::Debug for ClusterLink {
 
 /// The size of a queue that spans threads.
 #[derive(Debug, Default)]
-pub(crate) struct ByteCount(Arc<AtomicUsize>);
+pub(crate) struct SharedByteCount(Arc<AtomicUsize>);
 
-impl ByteCount {
+impl SharedByteCount {
     pub(crate) fn get(&self) -> usize {
         self.0.load(Ordering::Acquire)
     }
@@ -86,7 +86,7 @@ pub type CommandId = (u64, u64);
 /// The outcome of a command on its claimant's relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum HandoverResult {
+pub(crate) enum CommandDeliveryResult {
     Delivered,
     Unsupported,
     Disconnected,
@@ -95,7 +95,7 @@ pub(crate) enum HandoverResult {
 
 /// A request for a page of history that the owner's memory lacks.
 #[derive(Debug)]
-pub(crate) struct StreamRead {
+pub(crate) struct StreamPageRequest {
     /// The consumer's core.
     pub reader: CoreId,
     pub request: PageRequest,
@@ -116,7 +116,7 @@ pub(crate) enum ClusterRequest {
     /// Store events. `details` describes each connection that begins a claim in the batch.
     Publish {
         owner: CoreId,
-        batch: Box<OwnedBatch>,
+        batch: Box<OwnerBatch>,
         details: HashMap<ConnId, ClaimDetails>,
         charge: ByteCharge,
     },
@@ -137,13 +137,13 @@ pub(crate) enum ClusterRequest {
     /// This connection has closed without claims, so other relays must not take it for a reconnect.
     Disconnected(ClientTag),
     Command(Box<Command>),
-    HandedOver(CommandId, HandoverResult),
+    HandedOver(CommandId, CommandDeliveryResult),
     Roster(RosterQuery),
     /// Send this fence to every core, after all records that the stream holds now.
     Sync(ReadFence),
-    Read(Box<StreamRead>),
+    Read(Box<StreamPageRequest>),
     /// Add to a page of questions whether each can be answered.
-    Routes(Box<StreamRead>),
+    Routes(Box<StreamPageRequest>),
     /// The cores have ended.
     Leave,
 }
@@ -166,9 +166,9 @@ pub struct ReadFence {
 #[derive(Debug)]
 pub enum FeedItem {
     /// Events of sessions that this core owns.
-    Events(Box<OwnedBatch>),
+    Events(Box<OwnerBatch>),
     /// A batch that the given core published for this owner is stored.
-    Stored(CoreId, Receipt),
+    Stored(CoreId, BatchReceipt),
     /// The last core to reach the fence sends [`ClusterMail::Synced`].
     Fence(Arc<ReadFence>),
     /// The following events belong to this timeline.
@@ -182,7 +182,7 @@ pub enum FeedItem {
     /// The stream lacks records up to this arrival number, which may have held questions.
     QuestionsLost(u64),
     /// A claim on a session of this core has begun or ended.
-    Claim(Box<ClaimNews>),
+    Claim(Box<ClusterClaimUpdate>),
     /// The stream has a gap: forget all buffered history.
     Clear,
 }

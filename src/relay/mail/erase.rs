@@ -4,7 +4,7 @@ use crate::engine::service::ConnId;
 
 /// A session to erase, and the result so far.
 #[derive(Debug)]
-pub struct Erasure {
+pub struct EraseRequest {
     /// The client's connection, on the core that sent the request.
     pub(crate) conn: ConnId,
     pub(crate) session: Box<str>,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::relay::buffer::Key;
 use crate::relay::capture::{self, Lowered};
-use crate::relay::error::Code;
+use crate::relay::error::ErrorCode;
 use crate::relay::event::{Capture, Event, Position};
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::GrantList;
@@ -53,7 +53,7 @@ pub struct HistoryItems {
 }
 
 /// Adds an item to the results if it is the first or fits in `bytes_max`. Returns whether it did.
-pub(crate) fn add_item(found: &mut HistoryItems, rank: u64, item: Vec<u8>, bytes_max: usize) -> bool {
+pub(crate) fn add_item_if_fits(found: &mut HistoryItems, rank: u64, item: Vec<u8>, bytes_max: usize) -> bool {
     found.has_more = !found.items.is_empty() && found.bytes + item.len() > bytes_max;
     if !found.has_more {
         found.bytes += item.len();
@@ -65,7 +65,7 @@ pub(crate) fn add_item(found: &mut HistoryItems, rank: u64, item: Vec<u8>, bytes
 /// Returns an event without the content that the client must not receive.
 pub(crate) fn render_event(event: &Event<'_>, filter: &Filter, ceiling: Capture) -> Vec<u8> {
     let mut lowered = Vec::new();
-    match capture::lower(event, filter.ceiling(event, ceiling), &mut lowered) {
+    match capture::lower(event, filter.granted_ceiling(event, ceiling), &mut lowered) {
         Lowered::Unchanged => event.raw().to_vec(),
         Lowered::Rewritten(_) => lowered,
     }
@@ -95,21 +95,21 @@ pub struct QuestionListing {
     pub(crate) now_ms: u64,
     /// Questions from this arrival number on have been examined.
     pub(crate) before: u64,
-    /// The index and the session of each item that [`add_routes`] must complete.
+    /// The index and the session of each item that [`add_answerability`] must complete.
     pub(crate) unrouted: Vec<(usize, Arc<str>)>,
 }
 
 impl HistoryQuery {
-    pub(crate) fn needs_routes(&self) -> bool {
+    pub(crate) fn needs_answerability(&self) -> bool {
         matches!(&self.target, HistoryTarget::Questions(listing) if !listing.unrouted.is_empty())
     }
 }
 
 /// Completes a query's items of questions. `refusal_of` returns the error that an answer in a session would get.
-pub(crate) fn add_routes(query: &mut HistoryQuery, refusal_of: impl Fn(&str) -> Option<Code>) {
+pub(crate) fn add_answerability(query: &mut HistoryQuery, refusal_of: impl Fn(&str) -> Option<ErrorCode>) {
     let HistoryTarget::Questions(listing) = &mut query.target else { return };
     for (index, session) in listing.unrouted.drain(..) {
-        write_answerable(&mut query.found.items[index].1, refusal_of(&session).map(Code::as_str));
+        write_answerable(&mut query.found.items[index].1, refusal_of(&session).map(ErrorCode::as_str));
     }
 }
 

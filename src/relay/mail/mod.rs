@@ -11,17 +11,17 @@
 //!   replay includes them, and delivers all later ones.
 
 pub(crate) mod archive;
+pub(crate) mod batch_pool;
 pub mod claim;
 pub mod cluster;
+pub mod connection_list;
 pub(crate) mod erase;
 pub mod history;
-pub mod list;
+pub mod list_size_limit;
 pub(crate) mod notice;
-pub mod page;
-pub(crate) mod progress;
-pub mod share;
-pub(crate) mod spare;
-pub(crate) mod walk;
+pub(crate) mod read_progress;
+pub mod replay_page;
+pub(crate) mod scan_state;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,15 +33,15 @@ use crate::ops::principals::PrincipalUsage;
 use crate::protocol::shares::ACTIVITY;
 
 use crate::relay::cursor::ResumePoint;
-use crate::relay::error::Code;
+use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::filter::Filter;
 
-use claim::{ClaimNews, ClaimNote, Claimant};
-use erase::Erasure;
-use list::{Ask, Part};
+use claim::{ClaimChange, Claimant, ClusterClaimUpdate};
+use connection_list::{ListPart, ListPartRequest};
+use erase::EraseRequest;
 use notice::RelayNotice;
-use page::{Page, PageRequest, SessionNote};
+use replay_page::{Page, PageRequest, SessionGapState};
 
 /// Identifies a subscription on its core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -55,7 +55,7 @@ pub struct SubRef {
 slab_key!(SubRef);
 
 /// A core's outgoing messages in order, each with its destination, which may be the same core. Components append to
-/// this queue and `relay/exchange.rs` sends it, so that no component borrows another.
+/// this queue and `relay/mail_dispatch.rs` sends it, so that no component borrows another.
 pub type RelayMailQueue = VecDeque<(CoreId, RelayMail)>;
 
 /// A message between the relays of two cores, or between the components of one.
@@ -66,11 +66,11 @@ pub enum RelayMail {
     /// Core → owner: a request.
     Owner(OwnerInput),
     /// Owner → core: events in the order of their arrival.
-    Fanout(Arc<Fanout>),
+    Fanout(Arc<FanoutBatch>),
     /// Owner → core: a batch is buffered.
     Admitted {
-        /// From [`OwnedBatch::acknowledge`].
-        receipt: Receipt,
+        /// From [`OwnerBatch::acknowledge`].
+        receipt: BatchReceipt,
         /// The number of sessions created above the limit, which the receiving core must evict.
         owed: usize,
     },
@@ -97,7 +97,7 @@ pub enum RelayMail {
         /// The sender's connection.
         conn: ConnId,
         /// The command's id and why it was refused, if it was.
-        refused: Option<(Box<str>, Code, &'static str)>,
+        refused: Option<(Box<str>, ErrorCode, &'static str)>,
         /// The number of sessions created above the limit, if the command recreated its evicted session.
         owed: usize,
     },
@@ -116,9 +116,9 @@ pub enum RelayMail {
         done: bool,
     },
     /// Core → core: a request for the receiver's part of a connection list.
-    Gather(Ask),
+    Gather(ListPartRequest),
     /// The reply to [`RelayMail::Gather`].
-    Gathered(Part),
+    Gathered(ListPart),
     /// Any other message to a core, also outside a cluster. Make one with `into()`.
     Cluster(Box<RelayNotice>),
 }
@@ -127,11 +127,11 @@ pub enum RelayMail {
 #[derive(Debug)]
 pub enum OwnerInput {
     /// Events to buffer and fan out.
-    Events(Box<OwnedBatch>),
+    Events(Box<OwnerBatch>),
     /// Events that the history thread could not store.
-    Unstored(Box<OwnedBatch>),
+    Unstored(Box<OwnerBatch>),
     /// A session to erase; answered by [`RelayNotice::Erased`].
-    Erase(Box<Erasure>),
+    Erase(Box<EraseRequest>),
     /// A command to be routed (§7).
     Command(Box<Command>),
     /// The reply to [`RelayMail::Handover`].
@@ -168,7 +168,7 @@ pub enum OwnerInput {
     /// A client that was silent has its regular claims on these sessions again.
     ResumeClaims(Box<Claimant>, Vec<Arc<str>>),
     /// A claim has begun or ended on a relay of the cluster.
-    ClusterClaim(Box<ClaimNews>),
+    ClusterClaim(Box<ClusterClaimUpdate>),
     /// Claims of a connection end.
     Unclaim {
         /// The connection, on the sender's core.
@@ -190,7 +190,7 @@ pub struct CursorRegistration {
 
 /// Events of one receiving core for one owner.
 #[derive(Debug, Default)]
-pub struct OwnedBatch {
+pub struct OwnerBatch {
     /// The events.
     pub batch: Batch,
     /// The first recency tick of the POST or group of WebSocket events that this batch is part of.
@@ -198,11 +198,11 @@ pub struct OwnedBatch {
     /// Each event's offset from `first_tick`. If empty, the offsets are 0, 1, 2, …
     pub ordinals: Vec<u32>,
     /// The claims that the events begin or end, sorted by event index.
-    pub claims: Vec<ClaimNote>,
+    pub claims: Vec<ClaimChange>,
     /// The receipt to return in [`RelayMail::Admitted`], if an acknowledgement is wanted.
-    pub acknowledge: Option<Receipt>,
+    pub acknowledge: Option<BatchReceipt>,
     /// Set if the batch is a command that its target has received.
-    pub routed: Option<Routed>,
+    pub routed: Option<CommandRoute>,
     /// The arrival number before the first event, if a cluster or the history thread assigns it. Otherwise 0.
     pub arrival: u64,
     /// The indexes of the events that the history thread found to be duplicates, in ascending order.
@@ -213,7 +213,7 @@ pub struct OwnedBatch {
     pub(crate) asker: u64,
 }
 
-impl OwnedBatch {
+impl OwnerBatch {
     /// Returns the scoped principal that published the event at `index`.
     #[inline]
     pub(crate) fn publisher(&self, index: usize) -> Option<&Arc<PrincipalUsage>> {
@@ -222,21 +222,21 @@ impl OwnedBatch {
     }
 
     /// Returns the key of the principal that is charged for the question at `index`.
-    pub(crate) fn asker(&self, index: usize) -> u64 {
+    pub(crate) fn asking_principal_key(&self, index: usize) -> u64 {
         let from_stream = if index == 0 { self.asker } else { 0 };
         self.publisher(index).map_or(from_stream, |publisher| publisher.key())
     }
 
     /// Returns whether the history thread found the event at `index` to be a duplicate.
     #[cold]
-    pub(crate) fn is_stored_before(&self, index: usize) -> bool {
+    pub(crate) fn is_stored_duplicate(&self, index: usize) -> bool {
         self.stored_before.binary_search(&(index as u32)).is_ok()
     }
 }
 
 /// Identifies an acknowledged batch's origin on the core that received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Receipt {
+pub enum BatchReceipt {
     /// The POST with this job number.
     Post(u64),
     /// WebSocket events.
@@ -245,7 +245,7 @@ pub enum Receipt {
 
 /// The endpoints of a command that was queued for its target.
 #[derive(Debug, Clone, Copy)]
-pub struct Routed {
+pub struct CommandRoute {
     /// The connection that sent the command.
     pub sender: (CoreId, ConnId),
     /// The connection that received the command, which does not also get it as a subscriber.
@@ -265,7 +265,7 @@ pub struct Command {
 
 /// Live events for consumers, in the order of their arrival at one owner.
 #[derive(Debug)]
-pub struct Fanout {
+pub struct FanoutBatch {
     /// The core that owns the events.
     pub owner: CoreId,
     /// The events.
@@ -273,7 +273,7 @@ pub struct Fanout {
     /// The arrival number of the last event.
     pub arrival: u64,
     /// The state of each event's session after the event was buffered. Empty while no gap check is pending.
-    pub notes: Vec<SessionNote>,
+    pub notes: Vec<SessionGapState>,
     /// A connection that already has these events (the target of a command).
     pub except: Option<(CoreId, ConnId)>,
 }
@@ -281,7 +281,7 @@ pub struct Fanout {
 impl OwnerInput {
     /// Returns the bytes of the events in this input.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn event_bytes(&self) -> usize {
         match self {
             Self::Events(events) | Self::Unstored(events) => events.batch.weight(),
             Self::Command(command) => command.batch.weight(),
@@ -294,7 +294,7 @@ impl RelayMail {
     /// Returns whether the message must wait in the reader's queue, to keep its order relative to events. Other
     /// messages do not affect delivery order and are handled at once.
     #[must_use]
-    pub fn is_for_reader(&self) -> bool {
+    pub fn is_for_fanout(&self) -> bool {
         match self {
             Self::Fanout(_)
             | Self::Admitted { .. }
@@ -302,7 +302,7 @@ impl RelayMail {
             | Self::Page(_)
             | Self::Handover { .. }
             | Self::CommandAnswer { .. } => true,
-            Self::Cluster(notice) => notice.is_for_reader(),
+            Self::Cluster(notice) => notice.is_for_fanout(),
             Self::Owner(_) | Self::Evict { .. } | Self::EvictAnswered { .. } | Self::Gather(_) | Self::Gathered(_) => {
                 false
             }
@@ -316,10 +316,10 @@ impl Mail for RelayMail {
         const FIXED: usize = 128;
         FIXED
             + match self {
-                Self::Owner(input) => input.weight(),
+                Self::Owner(input) => input.event_bytes(),
                 Self::Fanout(fanout) => fanout.batch.weight(),
-                Self::Page(page) => page.weight(),
-                Self::Gathered(Part::Entries { entries, .. }) => entries.len(),
+                Self::Page(page) => page.size_bytes(),
+                Self::Gathered(ListPart::Entries { entries, .. }) => entries.len(),
                 _ => 0,
             }
     }

@@ -1,10 +1,10 @@
 //! The messages to a core that have no variant of their own in the released [`RelayMail`].
 
-use super::archive::ArchiveMail;
+use super::archive::ArchiveResponse;
 use super::cluster::ClusterMail;
-use super::erase::Erasure;
-use super::page::{Page, PageRequester};
-use super::{Receipt, RelayMail};
+use super::erase::EraseRequest;
+use super::replay_page::{Page, PageRequester};
+use super::{BatchReceipt, RelayMail};
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::lapsed_claims::ClaimOffer;
 
@@ -22,7 +22,7 @@ pub enum RelayNotice {
     /// Owner → core: the owner's newest arrival number, in reply to `OwnerInput::ReportArrival`.
     Arrival(u64),
     /// A message from the history thread.
-    Archive(ArchiveMail),
+    Archive(ArchiveResponse),
     /// To the owner: a page from NATS or from the disk, for a client on the given core.
     ArchivePage(CoreId, Page),
     /// To the client's core: a page could not be read, so the client must retry.
@@ -30,14 +30,14 @@ pub enum RelayNotice {
     /// To every owner: the archive has removed the events up to this arrival number.
     Expired(u64),
     /// Owner → core: the next acknowledgement is for a batch whose events could not be stored, and were dropped.
-    Unstored(Receipt),
+    Unstored(BatchReceipt),
     /// Owner → core: the result of `OwnerInput::Erase`.
-    Erased(Box<Erasure>),
+    Erased(Box<EraseRequest>),
 }
 
 impl RelayNotice {
     /// Returns whether the notice must wait until the reader has delivered the events that arrived before it.
-    pub(super) const fn is_for_reader(&self) -> bool {
+    pub(super) const fn is_for_fanout(&self) -> bool {
         match self {
             Self::Arrival(_) | Self::Unstored(_) => true,
             Self::Cluster(_)

@@ -12,7 +12,7 @@ use crate::engine::service::CoreId;
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest};
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::{OwnedBatch, OwnerInput, Receipt, RelayMailQueue};
+use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput, RelayMailQueue};
 use crate::relay::shared::owner_status::OwnerProgress;
 
 /// An entry in the queue in front of the owner's own.
@@ -42,15 +42,15 @@ impl OwnerArchive {
     }
 
     /// Returns the highest arrival number that is certainly below those of all batches still to be buffered.
-    pub(super) fn level(&self) -> u64 {
-        if self.unbuffered == 0 { self.link.status.committed() } else { 0 }
+    pub(super) fn safe_arrival_watermark(&self) -> u64 {
+        if self.unbuffered == 0 { self.link.status.last_committed_arrival() } else { 0 }
     }
 
-    pub(super) fn disordered(&self) -> u64 {
-        self.link.status.disordered()
+    pub(super) fn last_out_of_order_arrival(&self) -> u64 {
+        self.link.status.last_out_of_order_arrival()
     }
 
-    pub(super) fn on_begin(&mut self) {
+    pub(super) fn on_batch_started(&mut self) {
         self.unbuffered -= 1;
     }
 
@@ -63,7 +63,7 @@ impl OwnerArchive {
     pub(super) fn bytes(&self) -> usize {
         let bytes = |held: &HeldInput| match held {
             HeldInput::Sent { bytes, .. } => *bytes,
-            HeldInput::Waiting(_, input) => input.weight(),
+            HeldInput::Waiting(_, input) => input.event_bytes(),
         };
         self.held.iter().map(bytes).sum()
     }
@@ -72,10 +72,10 @@ impl OwnerArchive {
 impl Owner {
     /// Makes the owner continue the stored history. Memory has none of its events yet.
     pub(in crate::relay) fn attach_archive(&mut self, link: ArchiveLink, timeline: Arc<CursorTimeline>) {
-        let arrival = link.status.committed();
+        let arrival = link.status.last_committed_arrival();
         (self.arrival, self.timeline) = (arrival, timeline);
-        self.directory.forget_until(arrival);
-        self.shared.status(self.core).publish(OwnerProgress { arrival, newest_event: arrival });
+        self.directory.raise_forgotten_arrival(arrival);
+        self.shared.owner_status(self.core).publish(OwnerProgress { arrival, newest_event: arrival });
         self.archive = Some(Box::new(OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0 }));
     }
 
@@ -90,19 +90,20 @@ impl Owner {
         let (from, input) = match input {
             // The command is stored now, so that it precedes the agent's reply.
             OwnerInput::HandedOver { token, taken: true } => {
-                let Some((from, batch)) = self.commands.handed_over(&mut RelayMailQueue::new(), token, true) else {
+                let Some((from, batch)) = self.commands.on_delivery_result(&mut RelayMailQueue::new(), token, true)
+                else {
                     return;
                 };
                 (from, OwnerInput::Events(Box::new(batch)))
             }
             input => (from, input),
         };
-        let bytes = input.weight();
+        let bytes = input.event_bytes();
         self.waiting_bytes += bytes;
         let (keeps_order, request) = match input {
             OwnerInput::Events(batch) => {
                 archive.unbuffered += 1;
-                (!matches!(batch.acknowledge, Some(Receipt::Post(_))), ArchiveRequest::Write(batch))
+                (!matches!(batch.acknowledge, Some(BatchReceipt::Post(_))), ArchiveRequest::Write(batch))
             }
             OwnerInput::Erase(erasure) => (false, ArchiveRequest::Erase(erasure)),
             OwnerInput::ReadPage(_) | OwnerInput::ReportArrival | OwnerInput::Expire(_) => {
@@ -120,13 +121,13 @@ impl Owner {
     }
 
     /// Queues the answer to the oldest request that was sent to the history thread, and the inputs that waited for it.
-    pub(in crate::relay) fn on_archived(&mut self, answer: OwnerInput) {
+    pub(in crate::relay) fn on_archive_response(&mut self, answer: OwnerInput) {
         let Some(archive) = &mut self.archive else { return };
         let Some(HeldInput::Sent { from, bytes, keeps_order }) = archive.held.pop_front() else {
             return debug_assert!(false, "the history thread answered a request that was not sent");
         };
         archive.ordered -= usize::from(keeps_order);
-        self.waiting_bytes = self.waiting_bytes - bytes + answer.weight();
+        self.waiting_bytes = self.waiting_bytes - bytes + answer.event_bytes();
         self.inputs.push_back((from, answer));
         while let Some(HeldInput::Waiting(from, input)) =
             archive.held.pop_front_if(|held| matches!(held, HeldInput::Waiting(..)))
@@ -138,13 +139,13 @@ impl Owner {
 
     /// Drops the events of a batch that could not be stored, and tells the publisher's core before acknowledging it.
     #[cold]
-    pub(super) fn drop_unstored(&mut self, sent: &mut RelayMailQueue, from: CoreId, owned: &OwnedBatch) {
+    pub(super) fn drop_unstored_batch(&mut self, sent: &mut RelayMailQueue, from: CoreId, owned: &OwnerBatch) {
         // The publisher's core has already begun and ended these claims.
         for (index, event) in owned.batch.events().enumerate() {
-            self.commands.claim(sent, from, &owned.claims, index, &event);
+            self.commands.apply_claim_changes(sent, from, &owned.claims, index, &event);
         }
         sent.extend(owned.acknowledge.map(|receipt| (from, RelayNotice::Unstored(receipt).into())));
-        let OwnedBatch { acknowledge, routed, .. } = *owned;
-        self.begin(from, Box::new(OwnedBatch { acknowledge, routed, ..OwnedBatch::default() }));
+        let OwnerBatch { acknowledge, routed, .. } = *owned;
+        self.begin_batch(from, Box::new(OwnerBatch { acknowledge, routed, ..OwnerBatch::default() }));
     }
 }

@@ -1,13 +1,13 @@
 //! The table that routes a session's commands to the connections that claim it (protocol §6.2).
 //!
-//! A claim is stored twice: by connection on the client's core (`party/claimed.rs`), and here by session on the owner.
+//! A claim is stored twice: by connection on the client's core (`websocket/claimed_sessions.rs`), and here by session on the owner.
 //! Changes travel in the same batch as the events that cause them, so a claim takes effect before its event reaches any
 //! consumer.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::base::buckets::shrink;
+use crate::base::buckets::shrink_if_sparse;
 use crate::engine::service::{ConnId, CoreId};
 
 use crate::relay::mail::claim::Claimant;
@@ -21,7 +21,7 @@ pub struct Claims {
 
 impl Claims {
     /// Adds a claim, unless the connection already has it.
-    pub fn begin(&mut self, session: &Arc<str>, claimant: Claimant) {
+    pub fn add(&mut self, session: &Arc<str>, claimant: Claimant) {
         if let Some(claimants) = self.by_session.get_mut(session) {
             if !claimants.contains(&claimant) {
                 claimants.push(claimant);
@@ -35,13 +35,13 @@ impl Claims {
         self.restored.entry(session).or_default().push(claimant);
     }
 
-    pub fn end(&mut self, session: &str, at: (CoreId, ConnId)) {
+    pub fn remove(&mut self, session: &str, at: (CoreId, ConnId)) {
         for table in [&mut self.by_session, &mut self.restored] {
             if let Some(claimants) = table.get_mut(session) {
                 claimants.retain(|claimant| claimant.at != at);
                 if claimants.is_empty() {
                     table.remove(session);
-                    shrink(table);
+                    shrink_if_sparse(table);
                 }
             }
         }
@@ -49,7 +49,7 @@ impl Claims {
 
     /// Returns the claimants of `session`, or else its newest restored claimant.
     #[must_use]
-    pub fn all(&self, session: &str) -> &[Claimant] {
+    pub fn claimants(&self, session: &str) -> &[Claimant] {
         let restored = || self.restored.get(session)?.last().map(std::slice::from_ref);
         self.by_session.get(session).map(Vec::as_slice).or_else(restored).unwrap_or_default()
     }
@@ -64,24 +64,24 @@ impl Claims {
 mod tests {
     use super::*;
     use crate::engine::service::ConnId;
-    use crate::relay::mail::claim::Control;
+    use crate::relay::mail::claim::ControlCapabilities;
 
     fn claimant(slot: u32) -> Claimant {
-        Claimant { at: (CoreId(0), ConnId { slot, generation: 0 }), control: Control::default() }
+        Claimant { at: (CoreId(0), ConnId { slot, generation: 0 }), control: ControlCapabilities::default() }
     }
 
     #[test]
     fn claimants_are_distinguished_by_connection() {
         let mut claims = Claims::default();
-        claims.begin(&"s".into(), claimant(1));
-        claims.begin(&"s".into(), claimant(1));
-        assert_eq!(claims.all("s"), [claimant(1)]);
-        claims.begin(&"s".into(), claimant(2));
-        assert_eq!(claims.all("s"), [claimant(1), claimant(2)]);
-        claims.end("s", claimant(1).at);
-        assert_eq!(claims.all("s"), [claimant(2)]);
-        claims.end("s", claimant(2).at);
-        assert_eq!(claims.all("s"), []);
+        claims.add(&"s".into(), claimant(1));
+        claims.add(&"s".into(), claimant(1));
+        assert_eq!(claims.claimants("s"), [claimant(1)]);
+        claims.add(&"s".into(), claimant(2));
+        assert_eq!(claims.claimants("s"), [claimant(1), claimant(2)]);
+        claims.remove("s", claimant(1).at);
+        assert_eq!(claims.claimants("s"), [claimant(2)]);
+        claims.remove("s", claimant(2).at);
+        assert_eq!(claims.claimants("s"), []);
         assert!(claims.by_session.is_empty());
     }
 }

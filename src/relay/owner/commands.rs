@@ -13,11 +13,11 @@ use std::sync::Arc;
 use crate::engine::service::{ConnId, CoreId};
 use crate::ops::metrics::{CommandOutcome, CoreMetrics};
 
-use crate::relay::error::Code;
+use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event};
-use crate::relay::mail::claim::{ClaimNote, Claimant, PROBED_CLAIMANTS_MAX};
+use crate::relay::mail::claim::{ClaimChange, Claimant, PROBED_CLAIMANTS_MAX};
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::{Command, OwnedBatch, RelayMail, RelayMailQueue, Routed};
+use crate::relay::mail::{Command, CommandRoute, OwnerBatch, RelayMail, RelayMailQueue};
 use crate::relay::owner::claims::Claims;
 
 pub(crate) const NO_CLAIMANT: &str = "no connected agent receives commands for this session; the agent must first publish to the session over a \
@@ -32,12 +32,12 @@ pub(crate) const TARGET_GONE: &str = "the agent was disconnected before the comm
 pub(crate) fn choose_target<T>(
     mut claimants: impl Iterator<Item = T>,
     accepts: impl FnOnce(&T) -> bool,
-) -> Result<T, (Code, &'static str)> {
-    let first = claimants.next().ok_or((Code::NoRoute, NO_CLAIMANT))?;
+) -> Result<T, (ErrorCode, &'static str)> {
+    let first = claimants.next().ok_or((ErrorCode::NoRoute, NO_CLAIMANT))?;
     if claimants.next().is_some() {
-        return Err((Code::Ambiguous, SEVERAL_CLAIMANTS));
+        return Err((ErrorCode::Ambiguous, SEVERAL_CLAIMANTS));
     }
-    Some(first).filter(accepts).ok_or((Code::Unsupported, NOT_ACCEPTED))
+    Some(first).filter(accepts).ok_or((ErrorCode::Unsupported, NOT_ACCEPTED))
 }
 
 /// A command that waits for the confirmation of its target's core.
@@ -45,7 +45,7 @@ pub(crate) fn choose_target<T>(
 struct CommandInFlight {
     batch: Batch,
     tick: u64,
-    routed: Routed,
+    routed: CommandRoute,
 }
 
 /// The claims on one owner's sessions, and the commands in flight to their claimants.
@@ -67,11 +67,11 @@ impl OwnerCommands {
     }
 
     /// Applies the claim changes that belong to the event at `index` of a batch from the core `from`.
-    pub(super) fn claim(
+    pub(super) fn apply_claim_changes(
         &mut self,
         sent: &mut RelayMailQueue,
         from: CoreId,
-        notes: &[ClaimNote],
+        notes: &[ClaimChange],
         index: usize,
         event: &Event<'_>,
     ) {
@@ -80,19 +80,19 @@ impl OwnerCommands {
         for note in notes.iter().skip(first).take_while(|note| note.event as usize == index) {
             let at = (from, note.conn);
             match &note.begins {
-                Some((name, control)) => self.begin(sent, name, Claimant { at, control: control.clone() }),
-                None => self.claims.end(session, at),
+                Some((name, control)) => self.add_claim(sent, name, Claimant { at, control: control.clone() }),
+                None => self.claims.remove(session, at),
             }
         }
     }
 
-    pub(super) fn begin(&mut self, sent: &mut RelayMailQueue, session: &Arc<str>, claimant: Claimant) {
+    pub(super) fn add_claim(&mut self, sent: &mut RelayMailQueue, session: &Arc<str>, claimant: Claimant) {
         let at = claimant.at;
-        self.claims.begin(session, claimant);
+        self.claims.add(session, claimant);
         self.probe_claimants(sent, session, Some(at));
     }
 
-    pub(super) fn restore(&mut self, sent: &mut RelayMailQueue, claimant: &Claimant, sessions: &[Arc<str>]) {
+    pub(super) fn restore_claims(&mut self, sent: &mut RelayMailQueue, claimant: &Claimant, sessions: &[Arc<str>]) {
         for session in sessions {
             self.claims.restore(Arc::clone(session), claimant.clone());
             self.probe_claimants(sent, session, Some(claimant.at));
@@ -101,25 +101,25 @@ impl OwnerCommands {
 
     /// Has a session's newest claimants checked, because one may be a connection that died without a notice.
     fn probe_claimants(&self, sent: &mut RelayMailQueue, session: &str, except: Option<(CoreId, ConnId)>) {
-        let claimants = self.claims.all(session);
+        let claimants = self.claims.claimants(session);
         let probe = if claimants.len() > 1 { RelayNotice::Contest } else { RelayNotice::Probe };
         let others = claimants.iter().rev().map(|claimant| claimant.at).filter(|at| Some(*at) != except);
         sent.extend(others.take(PROBED_CLAIMANTS_MAX).map(|(core, conn)| (core, probe(conn).into())));
     }
 
     pub(super) fn claimants(&self, session: &str) -> &[Claimant] {
-        self.claims.all(session)
+        self.claims.claimants(session)
     }
 
     /// Returns the connection that a command of the type `kind` would go to, or the error that it would get.
-    pub(super) fn target(&self, session: &str, kind: &str) -> Result<(CoreId, ConnId), (Code, &'static str)> {
-        let claimants = self.claims.all(session).iter();
+    pub(super) fn find_target(&self, session: &str, kind: &str) -> Result<(CoreId, ConnId), (ErrorCode, &'static str)> {
+        let claimants = self.claims.claimants(session).iter();
         choose_target(claimants, |claimant| claimant.control.accepts(kind)).map(|claimant| claimant.at)
     }
 
-    pub(super) fn unclaim(&mut self, at: (CoreId, ConnId), sessions: &[Box<str>]) {
+    pub(super) fn remove_claims(&mut self, at: (CoreId, ConnId), sessions: &[Box<str>]) {
         for session in sessions {
-            self.claims.end(session, at);
+            self.claims.remove(session, at);
         }
     }
 
@@ -131,8 +131,8 @@ impl OwnerCommands {
         }
         let event = batch.event(0);
         let session = event.session().unwrap_or_default();
-        let target = self.target(session, event.kind());
-        if matches!(target, Err((Code::Ambiguous, _))) {
+        let target = self.find_target(session, event.kind());
+        if matches!(target, Err((ErrorCode::Ambiguous, _))) {
             self.probe_claimants(sent, session, None);
         }
         match target {
@@ -140,25 +140,25 @@ impl OwnerCommands {
                 let token = self.next_token;
                 self.next_token += 1;
                 let copy = Arc::new(batch.clone());
-                let routed = Routed { sender: (from, sender), target };
+                let routed = CommandRoute { sender: (from, sender), target };
                 self.handed_over.insert(token, CommandInFlight { batch, tick, routed });
                 sent.push_back((target.0, RelayMail::Handover { token, target: target.1, command: copy }));
             }
-            Err((code, detail)) => self.refuse(sent, &batch, (from, sender), code, detail),
+            Err((code, detail)) => self.reject(sent, &batch, (from, sender), code, detail),
         }
     }
 
-    fn refuse(
+    fn reject(
         &self,
         sent: &mut RelayMailQueue,
         batch: &Batch,
         sender: (CoreId, ConnId),
-        code: Code,
+        code: ErrorCode,
         detail: &'static str,
     ) {
         self.metrics.commands.increment(match code {
-            Code::Ambiguous => CommandOutcome::Ambiguous,
-            Code::Unsupported => CommandOutcome::Unsupported,
+            ErrorCode::Ambiguous => CommandOutcome::Ambiguous,
+            ErrorCode::Unsupported => CommandOutcome::Unsupported,
             _ => CommandOutcome::NoRoute,
         });
         let id = batch.event(0).id().into();
@@ -169,19 +169,19 @@ impl OwnerCommands {
     }
 
     /// Handles the reply of the target's core. If the command was queued, returns that core and the batch to buffer.
-    pub(super) fn handed_over(
+    pub(super) fn on_delivery_result(
         &mut self,
         sent: &mut RelayMailQueue,
         token: u64,
         taken: bool,
-    ) -> Option<(CoreId, OwnedBatch)> {
+    ) -> Option<(CoreId, OwnerBatch)> {
         let CommandInFlight { batch, tick, routed } = self.handed_over.remove(&token)?;
         if !taken {
-            self.refuse(sent, &batch, routed.sender, Code::NoRoute, TARGET_GONE);
+            self.reject(sent, &batch, routed.sender, ErrorCode::NoRoute, TARGET_GONE);
             return None;
         }
         self.metrics.commands.increment(CommandOutcome::Routed);
-        Some((routed.target.0, OwnedBatch { batch, first_tick: tick, routed: Some(routed), ..OwnedBatch::default() }))
+        Some((routed.target.0, OwnerBatch { batch, first_tick: tick, routed: Some(routed), ..OwnerBatch::default() }))
     }
 
     #[cfg(test)]

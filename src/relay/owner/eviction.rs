@@ -35,24 +35,24 @@ impl Owner {
         let (writer, table) = (self.directory.session(writer), self.shared.principals());
         let payer = writer.and_then(|id| self.directory.principal(id)).or(publisher).unwrap_or(table.main());
         let capacity = self.shared.replay_budget.capacity_bytes();
-        let heaviest = table.heaviest(BufferLimit::Bytes, capacity, Some((payer, needed)));
+        let heaviest = table.principal_to_evict_from(BufferLimit::Bytes, capacity, Some((payer, needed)));
         if let Some(heaviest) = &heaviest
-            && let Some((core, tick)) = table.substitute(heaviest, BufferLimit::Bytes, capacity)
+            && let Some((core, tick)) = table.session_to_evict_instead(heaviest, BufferLimit::Bytes, capacity)
         {
             if core != usize::from(self.core.0) {
                 return Err(RemoteEviction(CoreId(core as u16), tick));
             }
-            if let Some(session) = self.directory.oldest_at(tick).filter(|session| Some(*session) != writer) {
+            if let Some(session) = self.directory.oldest_with_tick(tick).filter(|session| Some(*session) != writer) {
                 self.evict(session, EvictionCause::Bytes);
                 return Ok(true);
             }
         }
         let here = match (&heaviest, writer) {
-            (Some(heaviest), _) => self.directory.oldest_of(heaviest, writer),
+            (Some(heaviest), _) => self.directory.oldest_for_principal(heaviest, writer),
             (None, Some(writer)) => self.directory.oldest_except(writer),
             (None, None) => self.directory.oldest(),
         };
-        let elsewhere = self.shared.oldest_of(heaviest.as_deref(), Some(self.core));
+        let elsewhere = self.shared.oldest_for_principal(heaviest.as_deref(), Some(self.core));
         match (here, elsewhere) {
             (Some((tick, session)), _) if elsewhere.is_none_or(|(_, other)| tick < other) => {
                 self.evict(session, EvictionCause::Bytes);
@@ -63,7 +63,7 @@ impl Owner {
             _ if heaviest.is_some_and(|heaviest| heaviest.key() != payer.key()) => Ok(true),
             _ => {
                 let Some(writer) = writer else { return Ok(false) };
-                self.note_eviction(writer, EvictionCause::Bytes);
+                self.record_eviction(writer, EvictionCause::Bytes);
                 Ok(self.directory.trim_lowest(writer, needed) > 0)
             }
         }
@@ -71,7 +71,7 @@ impl Owner {
 
     pub(super) fn evict(&mut self, session: SessionId, cause: EvictionCause) {
         self.metrics.sessions_evicted.increment(cause);
-        self.note_eviction(session, cause);
+        self.record_eviction(session, cause);
         self.directory.evict(session);
         self.publish_state();
         match cause {
@@ -83,8 +83,8 @@ impl Owner {
 
     /// Evicts the session whose tick is `tick`, if it is this core's oldest of all, of its principal or of its stage.
     /// Returns whether it was evicted.
-    pub fn evict_oldest_if(&mut self, tick: u64, cause: EvictionCause) -> bool {
-        let Some(session) = self.directory.oldest_at(tick) else { return false };
+    pub fn evict_oldest_with_tick(&mut self, tick: u64, cause: EvictionCause) -> bool {
+        let Some(session) = self.directory.oldest_with_tick(tick) else { return false };
         self.evict(session, cause);
         if cause == EvictionCause::Sessions {
             self.activity.on_evicted(tick);
@@ -93,7 +93,7 @@ impl Owner {
     }
 
     /// Counts an eviction for the session's principal. With a stored history, an eviction loses nothing.
-    fn note_eviction(&mut self, session: SessionId, cause: EvictionCause) {
+    fn record_eviction(&mut self, session: SessionId, cause: EvictionCause) {
         if let Some(principal) = self.directory.principal(session).filter(|_| self.archive.is_none()) {
             principal.count_eviction();
             self.last_evicted = Some((Arc::clone(principal), cause));
@@ -102,7 +102,7 @@ impl Owner {
 
     /// Returns whether there are evictions to report with [`Owner::take_active_evictions`] or
     /// [`Owner::log_evicted_principal`].
-    pub(crate) fn has_evicted(&self) -> bool {
+    pub(crate) fn has_evictions_to_report(&self) -> bool {
         self.activity.has_evicted() || self.last_evicted.is_some()
     }
 

@@ -14,17 +14,17 @@ const SESSIONS_MAX: usize = 12;
 /// The sessions of all owners by name, each with its principal, its tick and its bytes.
 type SessionList = BTreeMap<String, (String, u64, u64)>;
 
-fn list(owners: &[Owner]) -> SessionList {
+fn list_sessions(owners: &[Owner]) -> SessionList {
     let sessions = owners.iter().flat_map(|Owner { directory, .. }| {
-        directory.held().map(move |(tick, id)| {
-            let (name, principal) = (directory.find_held(id).unwrap().0, directory.principal(id).unwrap());
-            (name.to_owned(), (principal.name().to_owned(), tick, directory.held_by(id) as u64))
+        directory.oldest_first().map(move |(tick, id)| {
+            let (name, principal) = (directory.name_and_buffer(id).unwrap().0, directory.principal(id).unwrap());
+            (name.to_owned(), (principal.name().to_owned(), tick, directory.charged_bytes(id) as u64))
         })
     });
     sessions.collect()
 }
 
-fn total(sessions: &SessionList, principal: &str, cause: EvictionCause) -> u64 {
+fn principal_usage(sessions: &SessionList, principal: &str, cause: EvictionCause) -> u64 {
     let own = sessions.values().filter(|(holder, ..)| holder == principal);
     own.map(|(.., bytes)| if cause == EvictionCause::Bytes { *bytes } else { 1 }).sum()
 }
@@ -34,7 +34,8 @@ fn total(sessions: &SessionList, principal: &str, cause: EvictionCause) -> u64 {
 fn check_evicted(mut before: SessionList, after: &SessionList, cause: EvictionCause, writer: (&str, &str, u64)) {
     let mut gone: Vec<String> = before.keys().filter(|name| !after.contains_key(*name)).cloned().collect();
     while !gone.is_empty() {
-        let weight = |principal: &str| total(&before, principal, cause) + u64::from(principal == writer.1) * writer.2;
+        let weight =
+            |principal: &str| principal_usage(&before, principal, cause) + u64::from(principal == writer.1) * writer.2;
         // A writer whose principal has no other session gives up its own events, and so becomes lighter.
         let is_alone = !before.iter().any(|(name, (holder, ..))| holder == writer.1 && name != writer.0);
         let least = |principal: &str| if principal == writer.1 && is_alone { writer.2 } else { weight(principal) };
@@ -53,7 +54,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn the_heaviest_principal_loses_its_oldest_session_on_any_core(
+    fn the_principal_with_the_highest_usage_loses_its_oldest_session_on_any_core(
         cores in 1..5_usize,
         writes in prop::collection::vec(
             (0..PRINCIPALS.len(), 0..16_usize, prop_oneof![0..300_usize, 0..200_000_usize]),
@@ -68,30 +69,30 @@ proptest! {
         for (tick, (principal, session, bytes)) in (1..).zip(writes) {
             // Later principals have fewer sessions.
             let (name, principal) = (format!("{principal}-{}", session >> principal), PRINCIPALS[principal]);
-            let (usage, own) = (shared.principals().usage_of(principal), usize::from(shared.owners.owner_of(&name).0));
+            let (usage, own) = (shared.principals().usage_for_principal(principal), usize::from(shared.owners.owner_of(&name).0));
             let data = "x".repeat(bytes);
             let members = format!(r#""type":"run.started","session":"{name}","seq":{tick},"x":"{data}""#);
-            let before = list(&owners);
+            let before = list_sessions(&owners);
             let needed = with_event(&members, |event| {
                 while let Err(RemoteEviction(core, oldest)) =
-                    owners[own].write(&name, &event, Some(&usage), tick, &mut 0)
+                    owners[own].write_event(&name, &event, Some(&usage), tick, &mut 0)
                 {
-                    assert!(owners[usize::from(core.0)].evict_oldest_if(oldest, EvictionCause::Bytes));
+                    assert!(owners[usize::from(core.0)].evict_oldest_with_tick(oldest, EvictionCause::Bytes));
                 }
                 event.raw().len() as u64
             });
-            let written = list(&owners);
+            let written = list_sessions(&owners);
             check_evicted(before, &written, EvictionCause::Bytes, (&name, principal, needed));
             while shared.claim_eviction() {
                 let (core, oldest) = shared.next_session_to_evict().unwrap();
-                prop_assert!(owners[usize::from(core.0)].evict_oldest_if(oldest, EvictionCause::Sessions));
+                prop_assert!(owners[usize::from(core.0)].evict_oldest_with_tick(oldest, EvictionCause::Sessions));
             }
-            let after = list(&owners);
+            let after = list_sessions(&owners);
             prop_assert_eq!(after.len(), written.len().min(SESSIONS_MAX));
             check_evicted(written, &after, EvictionCause::Sessions, ("", "", 0));
-            for report in shared.principals().reports() {
+            for report in shared.principals().usage_reports() {
                 let expected = [EvictionCause::Sessions, EvictionCause::Bytes]
-                    .map(|cause| total(&after, &report.principal, cause));
+                    .map(|cause| principal_usage(&after, &report.principal, cause));
                 prop_assert_eq!([report.sessions, report.buffer_bytes], expected);
             }
         }

@@ -12,20 +12,20 @@
 //! Invariant: the published oldest tick is that of the directory's oldest session. It is stored before the session
 //! count changes, so a core that sees the new count also sees the new tick.
 
-mod activity;
+mod active_evictions;
+mod admin_json;
+mod archive_cache;
 mod archiving;
-mod cache;
 pub mod claims;
 pub(crate) mod commands;
-mod describe;
 mod eviction;
+mod page_reads;
 mod prefetch;
 mod question_list;
 mod questions;
-mod reads;
 pub mod snapshot;
 
-pub(in crate::relay) use reads::send_page;
+pub(in crate::relay) use page_reads::send_page;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use std::time::SystemTime;
 
 use crossbeam_channel::Sender;
 
-use crate::base::buckets::Change;
+use crate::base::buckets::RefCountChange;
 use crate::base::segment_pool::SegmentPool;
 use crate::base::time::Now;
 use crate::engine::service::CoreId;
@@ -45,17 +45,17 @@ use crate::protocol::owners::CoreMask;
 use super::buffer::{Admission, NewEvent};
 use super::event::{Event, Parser, Scope};
 use crate::relay::cursor::CursorTimeline;
-use crate::relay::directory::{Directory, SessionId, Written};
+use crate::relay::directory::{Directory, SessionId, WriteOutcome};
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
 use crate::relay::mail::archive::ArchiveRequest;
+use crate::relay::mail::batch_pool::FanoutBatchPool;
 use crate::relay::mail::cluster::ClusterLink;
-use crate::relay::mail::erase::Erasure;
+use crate::relay::mail::erase::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::page::SessionNote;
-use crate::relay::mail::spare::LentBatches;
-use crate::relay::mail::{Fanout, OwnedBatch, OwnerInput, RelayMail, RelayMailQueue, Routed, SubRef};
-use crate::relay::owner::activity::SessionActivity;
+use crate::relay::mail::replay_page::SessionGapState;
+use crate::relay::mail::{CommandRoute, FanoutBatch, OwnerBatch, OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::owner::active_evictions::SessionActivity;
 use crate::relay::owner::archiving::OwnerArchive;
 use crate::relay::owner::commands::OwnerCommands;
 use crate::relay::owner::questions::SweepSchedule;
@@ -65,7 +65,7 @@ use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OwnerStep {
+enum BatchOutcome {
     Done,
     Blocked,
 }
@@ -99,7 +99,7 @@ impl OwnerWork {
         }
     }
 
-    fn is_within(&self, budgets: &Budgets, bytes_max: usize) -> bool {
+    fn is_within_budget(&self, budgets: &Budgets, bytes_max: usize) -> bool {
         self.events < budgets.events
             && self.bytes < bytes_max
             && self.pages < budgets.pages
@@ -110,11 +110,11 @@ impl OwnerWork {
 #[derive(Debug)]
 struct BatchInProgress {
     from: CoreId,
-    batch: Box<OwnedBatch>,
+    batch: Box<OwnerBatch>,
     next: usize,
     /// The number of sessions that the batch has created above the limit.
     owed: usize,
-    notes: Vec<SessionNote>,
+    notes: Vec<SessionGapState>,
     interested: CoreMask,
 }
 
@@ -136,7 +136,7 @@ pub struct Owner {
     inputs: VecDeque<(CoreId, OwnerInput)>,
     waiting_bytes: usize,
     current: Option<BatchInProgress>,
-    lent: LentBatches,
+    lent: FanoutBatchPool,
     is_blocked: bool,
     arrival: u64,
     /// In a cluster, the arrival number up to which the stream has been read, whichever owners its events were for.
@@ -162,7 +162,7 @@ impl Owner {
                 shared.limits.buffer_events_max,
                 shared.owners.cores(),
             ),
-            timeline: Arc::new(CursorTimeline::of_process(
+            timeline: Arc::new(CursorTimeline::for_process(
                 u64::from_str_radix(&shared.instance, 16).unwrap_or_default(),
                 shared.owners,
             )),
@@ -176,7 +176,7 @@ impl Owner {
             inputs: VecDeque::new(),
             waiting_bytes: 0,
             current: None,
-            lent: LentBatches::default(),
+            lent: FanoutBatchPool::default(),
             is_blocked: false,
             arrival: 0,
             progress: 0,
@@ -194,7 +194,7 @@ impl Owner {
     /// Applies reloaded settings.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
-        self.directory.keep_at_most(shared.limits.buffer_events_max);
+        self.directory.set_events_max(shared.limits.buffer_events_max);
         self.track_principals();
     }
 
@@ -206,7 +206,7 @@ impl Owner {
         &self.directory
     }
 
-    pub(in crate::relay) fn arrival(&self) -> u64 {
+    pub(in crate::relay) fn last_arrival(&self) -> u64 {
         self.arrival
     }
 
@@ -215,13 +215,13 @@ impl Owner {
         if self.archive.is_some() {
             return self.push_to_archive(from, input);
         }
-        self.waiting_bytes += input.weight();
+        self.waiting_bytes += input.event_bytes();
         self.inputs.push_back((from, input));
     }
 
     /// Returns the bytes of unfinished inputs.
     #[must_use]
-    pub fn undone_bytes(&self) -> usize {
+    pub fn unprocessed_bytes(&self) -> usize {
         self.waiting_bytes + self.current.as_ref().map_or(0, |current| current.batch.batch.weight())
     }
 
@@ -235,7 +235,7 @@ impl Owner {
     }
 
     /// Sets the channel that receives the directory when the core stops, for the snapshot.
-    pub fn leave_to(&mut self, snapshot_sender: Sender<Directory>) {
+    pub fn set_snapshot_sender(&mut self, snapshot_sender: Sender<Directory>) {
         self.snapshot_sender = Some(snapshot_sender);
     }
 
@@ -244,24 +244,24 @@ impl Owner {
         self.erasure_sender = Some(sender);
     }
 
-    /// Stops the owner, and sends its directory to the channel given to [`Owner::leave_to`], if any.
-    pub fn end(mut self) {
+    /// Stops the owner, and sends its directory to the channel given to [`Owner::set_snapshot_sender`], if any.
+    pub fn stop(mut self) {
         if let Some(snapshot_sender) = self.snapshot_sender {
-            self.directory.set_ending(self.timeline, self.arrival);
+            self.directory.set_final_timeline(self.timeline, self.arrival);
             self.directory.set_questions(self.questions.save());
             let _receiver_may_be_gone = snapshot_sender.send(self.directory);
         }
     }
 
     /// Lists sessions for the admin API: see [`Protocol::sessions`](crate::protocol::Protocol::sessions).
-    pub fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
-        describe::sessions(self.core, &self.directory, count_max, take);
+    pub fn list_sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
+        admin_json::list_sessions(self.core, &self.directory, count_max, take);
     }
 
     /// Describes a session for the admin API: see [`Protocol::session`](crate::protocol::Protocol::session).
     #[must_use]
-    pub fn session(&self, name: &str) -> Option<Vec<u8>> {
-        describe::session(self.core, &self.directory, self.commands.claimants(name), name)
+    pub fn describe_session(&self, name: &str) -> Option<Vec<u8>> {
+        admin_json::describe_session(self.core, &self.directory, self.commands.claimants(name), name)
     }
 
     /// Returns whether [`Owner::run`] can make progress.
@@ -275,45 +275,45 @@ impl Owner {
     pub fn run(&mut self, parser: &mut Parser, sent: &mut RelayMailQueue) -> usize {
         let mut spent = OwnerWork::default();
         let bytes_max = self.shared.limits.stage_bytes();
-        while !self.is_blocked && spent.is_within(&self.shared.budgets, bytes_max) {
+        while !self.is_blocked && spent.is_within_budget(&self.shared.budgets, bytes_max) {
             if let Some(current) = self.current.take() {
                 self.continue_batch(sent, current, &mut spent);
                 continue;
             }
             let Some((from, input)) = self.inputs.pop_front() else { break };
-            self.waiting_bytes -= input.weight();
+            self.waiting_bytes -= input.event_bytes();
             match input {
-                OwnerInput::Events(batch) => self.begin(from, batch),
-                OwnerInput::Unstored(batch) => self.drop_unstored(sent, from, &batch),
-                OwnerInput::Erase(erasure) => self.erase(sent, from, erasure),
+                OwnerInput::Events(batch) => self.begin_batch(from, batch),
+                OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
+                OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
                 OwnerInput::Command(command) => self.commands.route(sent, from, *command),
                 OwnerInput::HandedOver { token, taken } => {
-                    if let Some((from, command)) = self.commands.handed_over(sent, token, taken) {
-                        self.begin(from, Box::new(command));
+                    if let Some((from, command)) = self.commands.on_delivery_result(sent, token, taken) {
+                        self.begin_batch(from, Box::new(command));
                     }
                 }
                 OwnerInput::Register { sub, interest, cursor } => {
                     if let Some(cursor) = cursor {
                         self.check_cursor(sent, (from, sub), &cursor, &mut spent);
                     }
-                    self.register(sent, from, sub, interest.as_deref());
+                    self.register_subscription(sent, from, sub, interest.as_deref());
                 }
                 OwnerInput::Progress(arrival) => self.progress = arrival,
-                OwnerInput::Expire(arrival) => self.expire(arrival),
+                OwnerInput::Expire(arrival) => self.expire_events_up_to(arrival),
                 OwnerInput::ReportArrival => {
-                    self.raise_arrival();
+                    self.raise_arrival_to_latest();
                     sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));
                 }
-                OwnerInput::Withdraw { interest } => self.change_interest(from, &interest, Change::Remove),
+                OwnerInput::Withdraw { interest } => self.change_interest(from, &interest, RefCountChange::Remove),
                 OwnerInput::ReadPage(request) => self.read_page(parser, sent, from, *request, &mut spent),
                 OwnerInput::RestoreClaims(claimant, sessions) => {
                     spent.events += sessions.len();
-                    self.commands.restore(sent, &claimant, &sessions);
+                    self.commands.restore_claims(sent, &claimant, &sessions);
                     sessions.iter().for_each(|session| self.track_claimant(session));
                 }
                 OwnerInput::ResumeClaims(claimant, sessions) => {
                     spent.events += sessions.len();
-                    sessions.iter().for_each(|session| self.commands.begin(sent, session, (*claimant).clone()));
+                    sessions.iter().for_each(|session| self.commands.add_claim(sent, session, (*claimant).clone()));
                     sessions.iter().for_each(|session| self.track_claimant(session));
                 }
                 OwnerInput::ClusterClaim(news) => {
@@ -323,7 +323,7 @@ impl Owner {
                 }
                 OwnerInput::Unclaim { conn, sessions } => {
                     spent.events += sessions.len();
-                    self.commands.unclaim((from, conn), &sessions);
+                    self.commands.remove_claims((from, conn), &sessions);
                     sessions.iter().for_each(|session| self.track_claimant(session));
                 }
             }
@@ -334,23 +334,29 @@ impl Owner {
     /// Continues a batch, and either finishes it or keeps it until the queue is unblocked.
     fn continue_batch(&mut self, sent: &mut RelayMailQueue, mut current: BatchInProgress, spent: &mut OwnerWork) {
         let begun = current.next;
-        let step = self.admit(sent, &mut current);
-        spent.events += current.next - begun + self.questions.take_work();
+        let step = self.buffer_batch(sent, &mut current);
+        spent.events += current.next - begun + self.questions.take_work_count();
         match step {
-            OwnerStep::Blocked => self.current = Some(current),
-            OwnerStep::Done => {
+            BatchOutcome::Blocked => self.current = Some(current),
+            BatchOutcome::Done => {
                 let weight = current.batch.batch.weight();
                 spent.bytes += weight;
                 spent.largest = weight.max(spent.largest);
-                self.finish(sent, current);
+                self.finish_batch(sent, current);
             }
         }
     }
 
     /// Records a core's new interest, if any, and confirms the subscription with the current arrival number.
-    fn register(&mut self, sent: &mut RelayMailQueue, from: CoreId, sub: SubRef, interest: Option<&Filter>) {
+    fn register_subscription(
+        &mut self,
+        sent: &mut RelayMailQueue,
+        from: CoreId,
+        sub: SubRef,
+        interest: Option<&Filter>,
+    ) {
         if let Some(filter) = interest {
-            self.change_interest(from, filter, Change::Insert);
+            self.change_interest(from, filter, RefCountChange::Insert);
         }
         let arrival = self.arrival;
         sent.push_back((from, RelayMail::Registered { sub, arrival }));
@@ -359,26 +365,26 @@ impl Owner {
     /// Raises the arrival number to the process's latest tick, or to the position in the NATS stream or the stored
     /// history, before a cursor is made. This keeps a cursor's entries close together, so that the lowest is a useful
     /// bound for all sessions after a restart.
-    fn raise_arrival(&mut self) {
+    fn raise_arrival_to_latest(&mut self) {
         let level = match &self.archive {
-            Some(archive) => archive.level(),
+            Some(archive) => archive.safe_arrival_watermark(),
             None if self.cluster.is_some() => self.progress,
             None => self.shared.take_ticks(0),
         };
         self.arrival = self.arrival.max(level);
-        self.shared.status(self.core).publish_arrival(self.arrival);
+        self.shared.owner_status(self.core).publish_arrival(self.arrival);
     }
 
-    fn change_interest(&mut self, from: CoreId, filter: &Filter, change: Change) {
+    fn change_interest(&mut self, from: CoreId, filter: &Filter, change: RefCountChange) {
         let (core, owners) = (self.core, &self.shared.owners);
         if owners.cores() > 1 {
-            self.interest.change_owned(filter, |session| owners.owner_of(session) == core, from, change);
+            self.interest.update_for_owner(filter, |session| owners.owner_of(session) == core, from, change);
         }
     }
 
-    fn begin(&mut self, from: CoreId, batch: Box<OwnedBatch>) {
+    fn begin_batch(&mut self, from: CoreId, batch: Box<OwnerBatch>) {
         if let Some(archive) = &mut self.archive {
-            archive.on_begin();
+            archive.on_batch_started();
         } else if self.cluster.is_none() {
             // All owners number their events from one sequence, as an archive does (`relay/cursor.rs`).
             self.arrival = self.arrival.max(self.shared.take_ticks(batch.batch.len()));
@@ -390,18 +396,23 @@ impl Owner {
             next: 0,
             owed: 0,
             notes: Vec::new(),
-            interested: CoreMask::of(self.core),
+            interested: CoreMask::single(self.core),
         });
     }
 
     /// Buffers the remaining events of a batch, in order.
-    fn admit(&mut self, sent: &mut RelayMailQueue, current: &mut BatchInProgress) -> OwnerStep {
+    fn buffer_batch(&mut self, sent: &mut RelayMailQueue, current: &mut BatchInProgress) -> BatchOutcome {
         let has_gap_checks = self.shared.counts.judgements.load(Ordering::Relaxed) > 0;
         let is_multi_core = self.shared.owners.cores() > 1;
         let BatchInProgress { from, batch: owned, next, owed, notes, interested } = current;
         while *next < owned.batch.len() {
             let index = *next;
-            prefetch::before_event(&self.directory, &owned.batch, index, self.shared.limits.buffer_events_max);
+            prefetch::prefetch_if_window_starts(
+                &self.directory,
+                &owned.batch,
+                index,
+                self.shared.limits.buffer_events_max,
+            );
             let event = owned.batch.event(index);
             if is_multi_core {
                 self.interest.candidates(&event, &mut |core: CoreId| interested.insert(core));
@@ -411,52 +422,52 @@ impl Owner {
             let session = event.session();
             match session {
                 // A duplicate of a stored event is delivered live, but must not be replayed twice.
-                Some(_) if !owned.stored_before.is_empty() && owned.is_stored_before(index) => {
+                Some(_) if !owned.stored_before.is_empty() && owned.is_stored_duplicate(index) => {
                     self.arrival += 1;
                     self.metrics.duplicates.increment();
                 }
                 Some(session) => {
-                    match self.write(session, &event, owned.publisher(index), owned.first_tick + ordinal, owed) {
+                    match self.write_event(session, &event, owned.publisher(index), owned.first_tick + ordinal, owed) {
                         Ok(outcome) => written = Some(outcome),
                         Err(RemoteEviction(core, tick)) => {
                             sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Bytes }));
                             self.is_blocked = true;
-                            return OwnerStep::Blocked;
+                            return BatchOutcome::Blocked;
                         }
                     }
                 }
                 None => self.arrival += 1,
             }
             self.metrics.events_in.increment();
-            if !event.conforms() {
+            if !event.is_strictly_valid() {
                 self.metrics.events_nonconforming.increment();
             }
             if has_gap_checks {
                 // Earlier events have no note if the first gap check began in the middle of this batch.
-                notes.resize(index, SessionNote::default());
-                notes.push(session_note(&self.directory, written.and_then(|written| written.session)));
+                notes.resize(index, SessionGapState::default());
+                notes.push(session_gap_state(&self.directory, written.and_then(|written| written.session)));
             }
-            self.commands.claim(sent, *from, &owned.claims, index, &event);
-            if let Some(session) = session.filter(|session| self.questions.concerns(session, &event)) {
+            self.commands.apply_claim_changes(sent, *from, &owned.claims, index, &event);
+            if let Some(session) = session.filter(|session| self.questions.may_be_affected_by(session, &event)) {
                 if written.is_some_and(|written| written.admission != Admission::Duplicate) {
-                    self.track_question(session, &event, owned.asker(index));
+                    self.track_question(session, &event, owned.asking_principal_key(index));
                 }
                 self.track_claimant(session);
             }
             *next += 1;
         }
-        OwnerStep::Done
+        BatchOutcome::Done
     }
 
     /// Writes an event to its session's buffer, evicting other events if the memory budget requires it.
-    fn write(
+    fn write_event(
         &mut self,
         session: &str,
         event: &Event<'_>,
         publisher: Option<&Arc<PrincipalUsage>>,
         tick: u64,
         owed: &mut usize,
-    ) -> Result<Written, RemoteEviction> {
+    ) -> Result<WriteOutcome, RemoteEviction> {
         let new = NewEvent {
             raw: event.raw(),
             position: event.position(),
@@ -469,7 +480,7 @@ impl Owner {
                 Ok(written) => break written,
                 Err(_) if self.free_memory(session, event.raw().len(), publisher)? => {}
                 // The event does not fit even after evicting everything. It is still delivered live.
-                Err(_) => break self.directory.write_unkept(session, &new, tick),
+                Err(_) => break self.directory.write_as_evicted(session, &new, tick),
             }
         };
         self.arrival += 1;
@@ -477,7 +488,11 @@ impl Owner {
             self.metrics.duplicates.increment();
         }
         if let Some(session) = written.session {
-            self.directory.account(session, publisher, (written.admission != Admission::Duplicate).then_some(event));
+            self.directory.update_principal_usage(
+                session,
+                publisher,
+                (written.admission != Admission::Duplicate).then_some(event),
+            );
         }
         self.publish_state();
         if written.created {
@@ -492,7 +507,7 @@ impl Owner {
 
     /// Erases a session from memory, and reports the result.
     #[cold]
-    fn erase(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<Erasure>) {
+    fn erase_session(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<EraseRequest>) {
         erasure.was_found |= self.questions.erase(&erasure.session);
         if self.directory.erase(&erasure.session, &self.timeline) {
             erasure.was_found = true;
@@ -519,33 +534,34 @@ impl Owner {
     /// Notes the time before [`Owner::run`], to tell later which sessions were written recently and which questions have
     /// expired.
     #[inline]
-    pub(crate) fn note_time(&mut self, now: Now, time_of_day: SystemTime) {
+    pub(crate) fn set_time(&mut self, now: Now, time_of_day: SystemTime) {
         self.time_of_day = Some(time_of_day);
-        self.activity.sample(now, || self.directory.newest().next().map_or(0, |(tick, ..)| tick));
+        self.activity.sample_if_due(now, || self.directory.newest_first().next().map_or(0, |(tick, ..)| tick));
     }
 
     /// Unblocks the queue after another core has replied to an eviction request. The write is retried either way.
-    pub fn on_evict_answered(&mut self) {
+    pub fn on_eviction_response(&mut self) {
         self.is_blocked = false;
     }
 
     /// Sends a buffered batch to the interested cores, then acknowledges it.
-    fn finish(&mut self, sent: &mut RelayMailQueue, current: BatchInProgress) {
+    fn finish_batch(&mut self, sent: &mut RelayMailQueue, current: BatchInProgress) {
         let BatchInProgress { from, batch: mut owned, owed, notes, interested, .. } = current;
-        let OwnedBatch { acknowledge, routed, .. } = *owned;
+        let OwnerBatch { acknowledge, routed, .. } = *owned;
         let except = routed.map(|routed| routed.target);
         if self.shared.owners.cores() > 1 {
-            self.shared.status(self.core).publish_batch(self.arrival, interested);
+            self.shared.owner_status(self.core).publish_batch(self.arrival, interested);
         }
         let batch = std::mem::take(&mut owned.batch);
-        let (fanout, spent) = self.lent.lend(Fanout { owner: self.core, batch, arrival: self.arrival, notes, except });
+        let (fanout, spent) =
+            self.lent.share_and_recycle(FanoutBatch { owner: self.core, batch, arrival: self.arrival, notes, except });
         owned.batch = spent;
         // In a cluster, batches come from another thread.
         if from != CoreId::OUTSIDE {
             self.shared.spare_batches(from).put(owned);
         }
         sent.extend(interested.iter().map(|core| (core, RelayMail::Fanout(Arc::clone(&fanout)))));
-        if let Some(Routed { sender: (core, conn), .. }) = routed {
+        if let Some(CommandRoute { sender: (core, conn), .. }) = routed {
             sent.push_back((core, RelayMail::CommandAnswer { conn, refused: None, owed }));
         }
         if let Some(receipt) = acknowledge {
@@ -555,7 +571,7 @@ impl Owner {
 
     #[cfg(test)]
     pub(in crate::relay) fn check_invariants(&self) {
-        let waiting: usize = self.inputs.iter().map(|(_, input)| input.weight()).sum();
+        let waiting: usize = self.inputs.iter().map(|(_, input)| input.event_bytes()).sum();
         assert_eq!(self.waiting_bytes, waiting + self.archive.as_ref().map_or(0, |archive| archive.bytes()));
         assert!(!self.is_blocked || self.current.is_some(), "the owner is blocked without a current batch");
     }
@@ -569,9 +585,9 @@ impl Owner {
 }
 
 /// Returns the positions that decide whether a resuming consumer has missed events of a session.
-fn session_note(directory: &Directory, session: Option<SessionId>) -> SessionNote {
+fn session_gap_state(directory: &Directory, session: Option<SessionId>) -> SessionGapState {
     let buffer = session.and_then(|session| directory.buffer(session));
-    buffer.map_or_else(SessionNote::default, SessionNote::of)
+    buffer.map_or_else(SessionGapState::default, SessionGapState::from_buffer)
 }
 
 #[cfg(test)]

@@ -13,15 +13,15 @@ const WINDOW_EVENTS_MIN: usize = 4;
 
 /// Prefetches for the next window of events, if one begins at `index`.
 #[inline]
-pub(super) fn before_event(directory: &Directory, batch: &Batch, index: usize, events_max: usize) {
+pub(super) fn prefetch_if_window_starts(directory: &Directory, batch: &Batch, index: usize, events_max: usize) {
     if index.is_multiple_of(WINDOW_EVENTS) && index + WINDOW_EVENTS_MIN <= batch.len() {
-        load_window(directory, batch, index, events_max);
+        prefetch_window(directory, batch, index, events_max);
     }
 }
 
 /// Assumes that a window has one session if its first and last events do. A wrong guess only wastes the loads.
 #[inline(never)]
-fn load_window(directory: &Directory, batch: &Batch, start: usize, events_max: usize) {
+fn prefetch_window(directory: &Directory, batch: &Batch, start: usize, events_max: usize) {
     let end = batch.len().min(start + WINDOW_EVENTS);
     let session = batch.event(start).session().filter(|name| batch.event(end - 1).session() == Some(name));
     if let Some(buffer) = session.and_then(|name| directory.buffer(directory.session(name)?)) {

@@ -6,11 +6,13 @@ use super::{Owner, OwnerWork};
 use crate::engine::service::CoreId;
 use crate::relay::event::{Capture, Event};
 use crate::relay::filter::Filter;
-use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
-use crate::relay::mail::cluster::{ClusterRequest, StreamRead};
-use crate::relay::mail::history::{HistoryQuery, HistoryTarget, add_item, add_routes, render_event, write_answerable};
-use crate::relay::mail::page::{Page, PageRequest};
-use crate::relay::mail::progress::ReplayPhase;
+use crate::relay::filter::group_match::{GroupMatch, KnownAttributes};
+use crate::relay::mail::cluster::{ClusterRequest, StreamPageRequest};
+use crate::relay::mail::history::{
+    HistoryQuery, HistoryTarget, add_answerability, add_item_if_fits, render_event, write_answerable,
+};
+use crate::relay::mail::read_progress::ReplayPhase;
+use crate::relay::mail::replay_page::{Page, PageRequest};
 use crate::relay::mail::{RelayMail, RelayMailQueue};
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::rules::{Question, RESPONSE};
@@ -33,28 +35,28 @@ impl Owner {
         spent: &mut OwnerWork,
     ) {
         let ReplayPhase::History(query) = &mut request.progress.phase else { return };
-        let scanned = read_step(&self.questions, &request.filter, query);
+        let scanned = read_next_questions(&self.questions, &request.filter, query);
         spent.count_lookup(None, scanned);
         spent.scanned += scanned;
         spent.largest = scanned.max(spent.largest);
-        if let Some(link) = self.cluster.as_ref().filter(|_| query.needs_routes()) {
-            let read = Box::new(StreamRead { reader, request, cached: None });
+        if let Some(link) = self.cluster.as_ref().filter(|_| query.needs_answerability()) {
+            let read = Box::new(StreamPageRequest { reader, request, cached: None });
             return (link.send)(self.core, ClusterRequest::Routes(read));
         }
-        add_routes(query, |session| self.commands.target(session, RESPONSE).err().map(|(code, _)| code));
+        add_answerability(query, |session| self.commands.find_target(session, RESPONSE).err().map(|(code, _)| code));
         let page = Page::new(request.requester, Some(request.progress), request.memory);
         sent.push_back((reader, RelayMail::Page(Box::new(page))));
     }
 }
 
 /// Adds the next matching questions to a query's results. Returns the work done, in bytes.
-fn read_step(table: &QuestionTable, filter: &Filter, query: &mut HistoryQuery) -> usize {
+fn read_next_questions(table: &QuestionTable, filter: &Filter, query: &mut HistoryQuery) -> usize {
     let HistoryQuery { target: HistoryTarget::Questions(listing), found, .. } = query else { return 0 };
     found.is_incomplete = table.incomplete_until(filter.grants()) > listing.now_ms;
     let mut work = 0;
     // Later questions are left to the stream.
     let end = listing.before.min(query.until.map_or(u64::MAX, |until| until.saturating_add(1)));
-    for (arrival, question) in table.before(end) {
+    for (arrival, question) in table.questions_before(end) {
         if work >= STEP_BYTES {
             return work;
         }
@@ -75,7 +77,7 @@ fn read_step(table: &QuestionTable, filter: &Filter, query: &mut HistoryQuery) -
         }
         work += request.raw().len();
         let index = found.items.len();
-        if !add_item(found, arrival, render_item(question, filter, query.ceiling), query.bytes_max) {
+        if !add_item_if_fits(found, arrival, render_item(question, filter, query.ceiling), query.bytes_max) {
             break;
         }
         let (_, item) = &mut found.items[index];

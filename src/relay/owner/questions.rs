@@ -8,7 +8,7 @@ use super::Owner;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::Outbox;
-use crate::protocol::moment::milliseconds;
+use crate::protocol::moment::unix_millis;
 use crate::relay::event::Event;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::questions::QuestionTable;
@@ -37,11 +37,13 @@ impl Owner {
     #[inline(never)]
     pub(super) fn track_question(&mut self, session: &str, event: &Event<'_>, publisher: u64) {
         if let Some(time) = self.time_of_day {
-            self.questions.note_time(milliseconds(time));
+            self.questions.set_time(unix_millis(time));
         }
         self.questions.apply(event, self.arrival, publisher);
         // A request can arrive after the first event of a later epoch.
-        if let Some(highest) = self.directory.find_kept(session).and_then(|kept| kept.marks().highest_admitted()) {
+        if let Some(highest) =
+            self.directory.find_buffer_or_tombstone(session).and_then(|kept| kept.marks().highest_admitted())
+        {
             self.questions.close_before_epoch(session, highest.epoch);
         }
     }
@@ -51,26 +53,26 @@ impl Owner {
     pub(super) fn track_claimant(&mut self, session: &str) {
         if self.cluster.is_none() {
             let claimants = self.commands.claimants(session);
-            let client = claimants.last().and_then(|newest| newest.control.client());
+            let client = claimants.last().and_then(|newest| newest.control.client_key());
             self.questions.set_claim(session, SessionClaim { client, is_held: !claimants.is_empty() });
         }
     }
 
     /// Returns until when the list would be incomplete if only the buffered events were left.
-    pub(in crate::relay) fn evicted_questions_until(&self, now_ms: u64) -> u64 {
+    pub(in crate::relay) fn questions_incomplete_until(&self, now_ms: u64) -> u64 {
         let is_evicted = |(arrival, question): &(u64, &Question)| {
             let session = self.directory.session(question.request().session().unwrap_or_default());
             let first = session.and_then(|id| self.directory.buffer(id)?.first_arrival());
             first.is_none_or(|first| first > *arrival)
         };
-        let evicted = self.questions.before(u64::MAX).filter(is_evicted);
-        let ends = evicted.map(|(_, question)| question.missed_until(Some(now_ms)));
+        let evicted = self.questions.questions_before(u64::MAX).filter(is_evicted);
+        let ends = evicted.map(|(_, question)| question.incomplete_until_if_lost(Some(now_ms)));
         ends.fold(self.questions.incomplete_until(None), u64::max)
     }
 
     /// Returns when [`Owner::maintain_questions`] is next due.
     #[inline]
-    pub(crate) fn questions_due(&self) -> Option<Deadline> {
+    pub(crate) fn question_maintenance_deadline(&self) -> Option<Deadline> {
         if self.questions.is_changed() { Some(Deadline(0)) } else { self.sweeps.due }
     }
 
@@ -91,7 +93,7 @@ impl Owner {
 
     fn sweep_questions(&mut self, out: &dyn Outbox) {
         let now = out.now();
-        let now_ms = milliseconds(out.time_of_day());
+        let now_ms = unix_millis(out.time_of_day());
         let summary = self.questions.sweep(now_ms);
         let wait = summary.next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms));
         self.sweeps.due = wait.map(|wait| now.after(wait.clamp(SWEEP_INTERVAL, WAIT_MAX)));
@@ -99,12 +101,12 @@ impl Owner {
         let metrics = out.extra_metrics();
         metrics.open_questions.set(summary.open);
         metrics.oldest_question_seconds.set_start(summary.oldest_ms);
-        let dropped = self.questions.take_dropped();
+        let dropped = self.questions.take_dropped_count();
         metrics.questions_dropped.add(dropped);
-        self.log_overflow(dropped, now);
+        self.log_dropped_questions(dropped, now);
     }
 
-    fn log_overflow(&self, dropped: u64, now: Now) {
+    fn log_dropped_questions(&self, dropped: u64, now: Now) {
         if dropped > 0 && self.sweeps.overflow_log.record(now).is_some() {
             warn!(
                 dropped,

@@ -32,10 +32,10 @@ use crate::protocol::owners::Owners;
 use crate::relay::buffer::{Marks, ScanOrder};
 use crate::relay::cursor::ArchivedProcess;
 use crate::relay::directory::Directory;
-use crate::relay::directory::forgotten::ForgottenEvents;
+use crate::relay::directory::forgotten_events::ForgottenEvents;
 use crate::relay::event::{Event, Parser};
 use crate::relay::owner::{Owner, RemoteEviction};
-use crate::relay::questions::saved::SavedQuestions;
+use crate::relay::questions::snapshot::SavedQuestions;
 use crate::relay::shared::owner_status::OwnerProgress;
 use crate::wire::json::{ObjectWriter, Value, array, scan};
 
@@ -69,8 +69,8 @@ struct SavedProcess {
 }
 
 impl SavedTimeline {
-    fn of(directories: &[Directory]) -> Self {
-        let endings = directories.iter().filter_map(Directory::ending);
+    fn from_directories(directories: &[Directory]) -> Self {
+        let endings = directories.iter().filter_map(Directory::final_timeline);
         // If a core left no directory, its events are lost. Omitting the processes gives every cursor a gap notice.
         let timeline = endings.clone().next().map(|(timeline, _)| timeline);
         let processes: Vec<_> = timeline.into_iter().flat_map(|timeline| timeline.processes()).collect();
@@ -79,16 +79,16 @@ impl SavedTimeline {
             id,
             cores: owners.cores(),
             keys: owners.keys(),
-            end: timeline.and_then(|timeline| timeline.end_of(id)),
+            end: timeline.and_then(|timeline| timeline.last_arrival_of_process(id)),
         };
         let mut forgotten = ForgottenEvents::default();
-        directories.iter().for_each(|directory| forgotten.merge(directory.forgotten()));
+        directories.iter().for_each(|directory| forgotten.merge(directory.forgotten_events()));
         let mut questions = SavedQuestions::default();
         directories.iter().for_each(|directory| questions.merge(directory.questions()));
         Self {
             questions: Some(questions),
             arrival: endings.map(|(_, arrival)| *arrival).max().unwrap_or(0),
-            forgotten: forgotten.highest(),
+            forgotten: forgotten.highest_arrival(),
             forgotten_by_owner: Some(forgotten),
             processes: processes.into_iter().filter(|_| is_whole).map(saved).collect(),
         }
@@ -113,16 +113,16 @@ impl SavedTimeline {
             end: if Some(saved.id) == last { self.arrival } else { saved.end.unwrap_or(0) },
             is_imported: false,
         });
-        let timeline = Arc::new(first.timeline.continuing(processes.collect()));
+        let timeline = Arc::new(first.timeline.with_predecessors(processes.collect()));
         first.shared.take_ticks(usize::try_from(self.arrival).unwrap_or(0));
         for owner in owners {
             (owner.arrival, owner.timeline) = (self.arrival, Arc::clone(&timeline));
             match &self.forgotten_by_owner {
                 Some(forgotten) => owner.directory.restore_forgotten(forgotten),
-                None => owner.directory.forget_until(self.forgotten),
+                None => owner.directory.raise_forgotten_arrival(self.forgotten),
             }
             let progress = OwnerProgress { arrival: self.arrival, newest_event: owner.directory.newest_arrival() };
-            owner.shared.status(owner.core).publish(progress);
+            owner.shared.owner_status(owner.core).publish(progress);
         }
     }
 
@@ -147,31 +147,31 @@ pub struct SnapshotCounts {
 /// # Errors
 /// Writing to `out` failed.
 pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<SnapshotCounts> {
-    out.write_all(&simd_json::to_vec(&SavedTimeline::of(directories)).map_err(io::Error::other)?)?;
+    out.write_all(&simd_json::to_vec(&SavedTimeline::from_directories(directories)).map_err(io::Error::other)?)?;
     out.write_all(b"\n")?;
     for directory in directories {
-        for (name, marks) in directory.remembered() {
-            write_head(out, name, None, marks, &[])?;
+        for (name, marks) in directory.all_tombstones() {
+            write_session_header(out, name, None, marks, &[])?;
             out.write_all(b"\n")?;
         }
     }
     let mut sessions: Vec<_> = directories
         .iter()
         .enumerate()
-        .flat_map(|(core, directory)| directory.held().map(move |(tick, id)| (tick, core, id)))
+        .flat_map(|(core, directory)| directory.oldest_first().map(move |(tick, id)| (tick, core, id)))
         .collect();
     sessions.sort_unstable_by_key(|(tick, ..)| *tick);
     let mut counts = SnapshotCounts { sessions: sessions.len(), events: 0 };
     for (_, core, id) in sessions {
         let Some(directory) = directories.get(core) else { continue };
-        let Some((name, buffer)) = directory.find_held(id) else { continue };
+        let Some((name, buffer)) = directory.name_and_buffer(id) else { continue };
         let (mut steps, mut previous) = (Vec::with_capacity(buffer.len()), 0);
         directory.scan(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
             steps.push(stored.arrival - std::mem::replace(&mut previous, stored.arrival));
             true
         });
         let principal = directory.principal(id).filter(|principal| principal.key() != 0);
-        write_head(out, name, principal.map(|principal| principal.name()), buffer.marks(), &steps)?;
+        write_session_header(out, name, principal.map(|principal| principal.name()), buffer.marks(), &steps)?;
         counts.events += steps.len();
         let mut result = Ok(());
         directory.scan(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
@@ -184,7 +184,7 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
     Ok(counts)
 }
 
-fn write_head(
+fn write_session_header(
     out: &mut dyn Write,
     name: &str,
     principal: Option<&str>,
@@ -247,10 +247,10 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             if marks.evicted_arrival() > ARRIVAL_MAX {
                 return Err(invalid_data(INVALID_ARRIVALS));
             }
-            owner.directory.remember(&session, marks);
+            owner.directory.add_tombstone(&session, marks);
         }
         let principal =
-            head.member("principal").and_then(Value::string).map(|name| shared.principals().usage_of(&name));
+            head.member("principal").and_then(Value::string).map(|name| shared.principals().usage_for_principal(&name));
         let steps = head.member("arrivals").into_iter().flat_map(|steps| steps.elements());
         let steps: Option<Vec<u64>> = steps.map(|step| step.text.parse().ok().filter(|step| *step > 0)).collect();
         let steps = steps.ok_or_else(|| invalid_data(INVALID_ARRIVALS))?;
@@ -264,9 +264,9 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             }
             *newest = arrival.max(*newest);
             while let Some(owner) = owners.get_mut(owner)
-                && let Err((core, oldest)) = restore(owner, &session, &event, principal.as_ref(), tick, arrival)
+                && let Err((core, oldest)) = restore_event(owner, &session, &event, principal.as_ref(), tick, arrival)
             {
-                evict(owners, core, oldest, EvictionCause::Bytes);
+                evict_oldest_on_core(owners, core, oldest, EvictionCause::Bytes);
             }
             events += 1;
         }
@@ -274,7 +274,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
         counts.sessions += usize::from(events > 0);
         while shared.claim_eviction() {
             match shared.next_session_to_evict() {
-                Some((core, oldest)) => evict(owners, core, oldest, EvictionCause::Sessions),
+                Some((core, oldest)) => evict_oldest_on_core(owners, core, oldest, EvictionCause::Sessions),
                 None => break,
             }
         }
@@ -284,7 +284,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
 
 /// Buffers a saved event. If another core must first evict its oldest session, returns that core and the session's
 /// tick.
-fn restore(
+fn restore_event(
     owner: &mut Owner,
     session: &str,
     event: &Event<'_>,
@@ -295,8 +295,10 @@ fn restore(
     owner.arrival = arrival - 1;
     // The caller enforces the session limit.
     let mut owed = 0;
-    owner.write(session, event, principal, tick, &mut owed).map_err(|RemoteEviction(core, oldest)| (core, oldest))?;
-    if owner.questions.concerns(session, event) {
+    owner
+        .write_event(session, event, principal, tick, &mut owed)
+        .map_err(|RemoteEviction(core, oldest)| (core, oldest))?;
+    if owner.questions.may_be_affected_by(session, event) {
         owner.track_question(session, event, principal.map_or(0, |principal| principal.key()));
     }
     Ok(())
@@ -313,9 +315,9 @@ fn next_line(source: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     Ok(line.pop_if(|last| *last == b'\n').is_some())
 }
 
-fn evict(owners: &mut [&mut Owner], core: CoreId, tick: u64, cause: EvictionCause) {
+fn evict_oldest_on_core(owners: &mut [&mut Owner], core: CoreId, tick: u64, cause: EvictionCause) {
     if let Some(owner) = owners.get_mut(usize::from(core.0)) {
-        owner.evict_oldest_if(tick, cause);
+        owner.evict_oldest_with_tick(tick, cause);
     }
 }
 
@@ -325,7 +327,7 @@ mod tests {
     use crate::limits::Limits;
     use crate::relay::shared::Shared;
 
-    fn read_error(text: &str) -> String {
+    fn read_error_message(text: &str) -> String {
         let mut owner = Owner::new(CoreId(0), Arc::new(Shared::new(Limits::default(), 1, false)), Arc::default());
         read(&mut text.as_bytes(), &mut [&mut owner], false).unwrap_err().to_string()
     }
@@ -334,12 +336,12 @@ mod tests {
     fn a_session_that_is_listed_twice_is_refused() {
         let event = r#"{"aep":"0.1","id":"e","type":"run.started","time":"2026-01-01T00:00:00Z","source":"s","agent":"a","session":"s","seq":1}"#;
         let session = format!("{{\"session\":\"s\",\"arrivals\":[4]}}\n{event}\n\n");
-        assert_eq!(read_error(&session.repeat(2)), "the snapshot lists a session twice");
+        assert_eq!(read_error_message(&session.repeat(2)), "the snapshot lists a session twice");
     }
 
     #[test]
     fn an_eviction_above_the_highest_arrival_number_is_refused() {
         let session = format!("{{\"session\":\"s\",\"marks\":{{\"evicted_arrival\":{}}}}}\n\n", ARRIVAL_MAX + 1);
-        assert_eq!(read_error(&session), INVALID_ARRIVALS);
+        assert_eq!(read_error_message(&session), INVALID_ARRIVALS);
     }
 }

@@ -3,11 +3,11 @@
 use super::*;
 use crate::limits::Limits;
 use crate::relay::event::Fingerprinter;
-use crate::relay::event::testing::parsed;
+use crate::relay::event::testing::with_parsed_event;
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
-use crate::relay::mail::page::{Page, PageItem, PageMemory, PageRequest, PageRequester};
-use crate::relay::mail::progress::{GapNotices, ReadProgress, ReplayPhase};
+use crate::relay::mail::read_progress::{GapNoticeMode, ReadProgress, ReplayPhase};
+use crate::relay::mail::replay_page::{Page, PageBuffers, PageItem, PageRequest, PageRequester};
 
 const BUDGETS: Budgets = Budgets::tiny();
 const HERE: CoreId = CoreId(0);
@@ -23,8 +23,8 @@ fn owner_with_events() -> (Owner, Parser) {
             r#"{{"aep":"0.1","id":"e{seq}","type":"run.started","time":"2026-01-01T00:00:00Z","source":"s","agent":"a","session":"s{}","seq":{seq}}}"#,
             seq % 7
         );
-        let mut batch = OwnedBatch::default();
-        parsed(text.as_bytes(), |event| batch.batch.push(event));
+        let mut batch = OwnerBatch::default();
+        with_parsed_event(text.as_bytes(), |event| batch.batch.push(event));
         owner.push(HERE, OwnerInput::Events(Box::new(batch)));
     }
     let mut parser = Parser::new(Fingerprinter::new());
@@ -34,13 +34,13 @@ fn owner_with_events() -> (Owner, Parser) {
     (owner, parser)
 }
 
-fn ask(owner: &mut Owner, filter: &Arc<Filter>, sub: SubRef, progress: ReadProgress) {
+fn request_page(owner: &mut Owner, filter: &Arc<Filter>, sub: SubRef, progress: ReadProgress) {
     let requester = PageRequester::Subscription(sub);
-    let request = PageRequest { requester, filter: Arc::clone(filter), progress, memory: PageMemory::default() };
+    let request = PageRequest { requester, filter: Arc::clone(filter), progress, memory: PageBuffers::default() };
     owner.push(HERE, OwnerInput::ReadPage(Box::new(request)));
 }
 
-fn pages(owner: &mut Owner, parser: &mut Parser) -> Vec<Page> {
+fn run_and_collect_pages(owner: &mut Owner, parser: &mut Parser) -> Vec<Page> {
     let mut sent = RelayMailQueue::new();
     owner.run(parser, &mut sent);
     sent.into_iter().filter_map(|(_, mail)| if let RelayMail::Page(page) = mail { Some(*page) } else { None }).collect()
@@ -51,13 +51,14 @@ fn replays_that_match_nothing_share_the_scan_budget() {
     let (mut owner, mut parser) = owner_with_events();
     let filter = Arc::new(Filter::parse(br#"{"run":"nothing"}"#, 10).unwrap());
     for slot in 0..REPLAYS {
-        let progress = ReadProgress::new(ReplayPhase::Sessions(Box::default()), owner.arrival, GapNotices::None, false);
-        ask(&mut owner, &filter, SubRef { slot, generation: 0 }, progress);
+        let progress =
+            ReadProgress::new(ReplayPhase::Sessions(Box::default()), owner.arrival, GapNoticeMode::None, false);
+        request_page(&mut owner, &filter, SubRef { slot, generation: 0 }, progress);
     }
     let mut served = vec![0_usize; REPLAYS as usize];
     let mut open = REPLAYS;
     while owner.has_work() {
-        let pages = pages(&mut owner, &mut parser);
+        let pages = run_and_collect_pages(&mut owner, &mut parser);
         let scanned: usize = pages.iter().map(|page| page.scanned).sum();
         // The last page may add a full page budget and one more event.
         assert!(
@@ -69,7 +70,7 @@ fn replays_that_match_nothing_share_the_scan_budget() {
             let PageRequester::Subscription(sub) = page.requester else { panic!("only replays asked for pages") };
             served[sub.slot as usize] += page.scanned;
             match page.next {
-                Some(progress) => ask(&mut owner, &filter, sub, progress),
+                Some(progress) => request_page(&mut owner, &filter, sub, progress),
                 None => open -= 1,
             }
         }

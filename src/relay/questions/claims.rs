@@ -31,7 +31,7 @@ pub(crate) struct UnclaimedSessions(Arc<Mutex<BTreeSet<ClientSession>>>);
 
 impl UnclaimedSessions {
     /// Returns the sessions that wait for the client with this key.
-    pub(crate) fn of(&self, client: &str) -> Vec<Arc<str>> {
+    pub(crate) fn sessions_for_client(&self, client: &str) -> Vec<Arc<str>> {
         let all = lock(&self.0);
         let own = all.range((client.into(), "".into())..).take_while(|(other, _)| **other == *client);
         own.map(|(_, session)| Arc::clone(session)).collect()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::claims::{SessionClaim, UnclaimedEntry, UnclaimedSessions};
 use super::rules::Question;
-use crate::base::buckets::shrink;
+use crate::base::buckets::shrink_if_sparse;
 use crate::base::footprint;
 
 /// The memory of a question's entries in the tables, if it is the only one of its session and of its principal.
@@ -37,7 +37,7 @@ struct PrincipalShare {
 pub(super) struct QuestionEntries {
     by_arrival: BTreeMap<u64, Question>,
     sessions: HashMap<Arc<str>, WaitingSession>,
-    /// The number of `sessions` for each value of [`bucket_of`]. It spares most events the keyed hash of `sessions`.
+    /// The number of `sessions` for each value of [`session_bucket`]. It spares most events the keyed hash of `sessions`.
     buckets: Vec<u32>,
     shares: HashMap<u64, PrincipalShare>,
     bytes: usize,
@@ -46,8 +46,8 @@ pub(super) struct QuestionEntries {
 impl QuestionEntries {
     /// Returns false only if the session has no question.
     #[inline]
-    pub(super) fn may_have(&self, session: &str) -> bool {
-        !self.sessions.is_empty() && self.buckets[bucket_of(session)] > 0
+    pub(super) fn may_have_questions(&self, session: &str) -> bool {
+        !self.sessions.is_empty() && self.buckets[session_bucket(session)] > 0
     }
 
     pub(super) fn all(&self) -> &BTreeMap<u64, Question> {
@@ -55,7 +55,7 @@ impl QuestionEntries {
     }
 
     /// Returns a session's questions, oldest first.
-    pub(super) fn of_session(&self, session: &str) -> impl Iterator<Item = (u64, &Question)> {
+    pub(super) fn for_session(&self, session: &str) -> impl Iterator<Item = (u64, &Question)> {
         let arrivals = self.sessions.get(session).map(|waiting| &waiting.arrivals);
         arrivals.into_iter().flatten().map(|arrival| (*arrival, &self.by_arrival[arrival]))
     }
@@ -64,7 +64,7 @@ impl QuestionEntries {
         self.bytes
     }
 
-    pub(super) fn bytes_of(&self, publisher: u64) -> usize {
+    pub(super) fn publisher_bytes(&self, publisher: u64) -> usize {
         self.shares.get(&publisher).map_or(0, |share| share.bytes)
     }
 
@@ -76,7 +76,7 @@ impl QuestionEntries {
     }
 
     /// Returns the key of the client that last claimed a session with questions.
-    pub(super) fn client_of(&self, session: &str) -> Option<&Arc<str>> {
+    pub(super) fn last_claimant(&self, session: &str) -> Option<&Arc<str>> {
         self.sessions.get(session)?.client.as_ref()
     }
 
@@ -108,7 +108,7 @@ impl QuestionEntries {
         let session = question.request().session().unwrap_or_default();
         if !self.sessions.contains_key(session) {
             self.buckets.resize(1 << BUCKET_BITS, 0);
-            self.buckets[bucket_of(session)] += 1;
+            self.buckets[session_bucket(session)] += 1;
         }
         let arrivals = &mut self.sessions.entry(session.into()).or_default().arrivals;
         if let Err(index) = arrivals.binary_search(&arrival) {
@@ -117,20 +117,20 @@ impl QuestionEntries {
         let share = self.shares.entry(question.publisher).or_default();
         share.arrivals.insert(arrival);
         let deadline = question.deadline_ms;
-        let added = bytes_of(&question);
+        let added = question_bytes(&question);
         let earlier = self.by_arrival.insert(arrival, question);
         if let Some(deadline) = earlier.as_ref().and_then(|earlier| earlier.deadline_ms) {
             share.deadlines.remove(&(deadline, arrival));
         }
         share.deadlines.extend(deadline.map(|deadline| (deadline, arrival)));
-        let replaced = earlier.as_ref().map_or(0, bytes_of);
+        let replaced = earlier.as_ref().map_or(0, question_bytes);
         share.bytes = share.bytes + added - replaced;
         self.bytes = self.bytes + added - replaced;
     }
 
     pub(super) fn remove(&mut self, arrival: u64) -> Option<Question> {
         let question = self.by_arrival.remove(&arrival)?;
-        let bytes = bytes_of(&question);
+        let bytes = question_bytes(&question);
         self.bytes -= bytes;
         let share = self.shares.get_mut(&question.publisher)?;
         share.bytes -= bytes;
@@ -138,29 +138,29 @@ impl QuestionEntries {
         share.deadlines.remove(&(question.deadline_ms.unwrap_or(0), arrival));
         if share.arrivals.is_empty() {
             self.shares.remove(&question.publisher);
-            shrink(&mut self.shares);
+            shrink_if_sparse(&mut self.shares);
         }
         let session = question.request().session().unwrap_or_default();
         let waiting = self.sessions.get_mut(session)?;
         waiting.arrivals.retain(|other| *other != arrival);
         if waiting.arrivals.is_empty() {
             self.sessions.remove(session);
-            shrink(&mut self.sessions);
-            self.buckets[bucket_of(session)] -= 1;
+            shrink_if_sparse(&mut self.sessions);
+            self.buckets[session_bucket(session)] -= 1;
         }
         Some(question)
     }
 }
 
 /// Returns the memory that a question takes in the table.
-pub(super) fn bytes_of(question: &Question) -> usize {
-    let name = footprint::text(question.request().session().map_or(0, str::len));
+pub(super) fn question_bytes(question: &Question) -> usize {
+    let name = footprint::arc_str_bytes(question.request().session().map_or(0, str::len));
     ENTRY_BYTES + question.events.weight() + question.prompt_start.len() + 2 * name
 }
 
 /// Hashes a name's length and both of its ends. A collision costs only a lookup, so the hash needs no key.
 #[inline]
-fn bucket_of(session: &str) -> usize {
+fn session_bucket(session: &str) -> usize {
     const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
     let name = session.as_bytes();
     let ends = match name.first_chunk().zip(name.last_chunk()) {

@@ -24,23 +24,27 @@ pub(super) struct QuestionLosses(BTreeMap<Option<u64>, PrefixLoss>);
 impl QuestionLosses {
     pub(super) fn add(&mut self, publisher: u64, session: &str, loss: QuestionLoss) {
         if self.0.len() >= PRINCIPALS_MAX && !self.0.contains_key(&Some(publisher)) {
-            return self.add_anywhere(loss);
+            return self.add_for_unknown_session(loss);
         }
-        self.widen(Some(publisher), &session[..session.floor_char_boundary(PREFIX_BYTES_MAX)], loss);
+        self.merge_under_common_prefix(
+            Some(publisher),
+            &session[..session.floor_char_boundary(PREFIX_BYTES_MAX)],
+            loss,
+        );
     }
 
-    pub(super) fn add_anywhere(&mut self, loss: QuestionLoss) {
-        self.widen(None, "", loss);
+    pub(super) fn add_for_unknown_session(&mut self, loss: QuestionLoss) {
+        self.merge_under_common_prefix(None, "", loss);
     }
 
     /// Turns the losses that hold a session's name into losses in any session.
-    pub(super) fn forget_name(&mut self, session: &str) {
+    pub(super) fn erase_session_name(&mut self, session: &str) {
         let name = &session[..session.floor_char_boundary(PREFIX_BYTES_MAX)];
         let named: Vec<_> = self.0.extract_if(.., |_, known| known.prefix == name).collect();
-        named.into_iter().for_each(|(_, known)| self.add_anywhere(known.loss));
+        named.into_iter().for_each(|(_, known)| self.add_for_unknown_session(known.loss));
     }
 
-    fn widen(&mut self, key: Option<u64>, name: &str, loss: QuestionLoss) {
+    fn merge_under_common_prefix(&mut self, key: Option<u64>, name: &str, loss: QuestionLoss) {
         let known = self.0.entry(key).or_insert_with(|| PrefixLoss { prefix: name.to_owned(), loss });
         known.loss = known.loss.merged(loss);
         while !name.starts_with(&known.prefix) {
@@ -49,8 +53,9 @@ impl QuestionLosses {
     }
 
     /// Returns the losses in the sessions that these grants may cover, or in all sessions.
-    pub(super) fn within(&self, grants: Option<&GrantList>) -> QuestionLoss {
-        let readable = self.0.values().filter(|known| grants.is_none_or(|grants| grants.admits_prefix(&known.prefix)));
+    pub(super) fn loss_visible_to(&self, grants: Option<&GrantList>) -> QuestionLoss {
+        let readable =
+            self.0.values().filter(|known| grants.is_none_or(|grants| grants.may_match_prefix(&known.prefix)));
         readable.map(|known| known.loss).fold(QuestionLoss::default(), QuestionLoss::merged)
     }
 

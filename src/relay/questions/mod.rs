@@ -1,18 +1,18 @@
 //! The table of one owner's open questions (`docs/reference/protocol-activity.md` §12).
 //!
 //! The table sees every event that its owner orders, and keeps its own copy of each request, so a question outlives its
-//! session's buffer. The same table is rebuilt from a snapshot (`saved.rs`), from `history.db`
+//! session's buffer. The same table is rebuilt from a snapshot (`snapshot.rs`), from `history.db`
 //! (`relay/archive/questions.rs`) or from the NATS stream (`cluster/node/questions.rs`).
 //!
 //! A principal may fill half of the bytes that the others leave. Beyond that, a new question replaces the principal's own
 //! oldest ones, and never those of another.
 
 pub(crate) mod claims;
-mod endings;
 mod entries;
 mod losses;
+mod recent_endings;
 pub(crate) mod rules;
-pub(crate) mod saved;
+pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -24,9 +24,9 @@ use crate::relay::event::{Batch, Capture, Event, Fingerprinter, Parser};
 use crate::relay::filter::grants::GrantList;
 use crate::store::history::{QuestionChange, QuestionLoss};
 use claims::{SessionClaim, UnclaimedSessions};
-use endings::{RecentEndings, call_key};
-use entries::{QuestionEntries, bytes_of};
+use entries::{QuestionEntries, question_bytes};
 use losses::QuestionLosses;
+use recent_endings::{RecentEndings, call_key};
 use rules::{EventEffect, EventRole, LOSS_MS, Question, QuestionStage};
 
 /// The tables of all owners together have `AEP_BUFFER_BYTES` divided by this. The memory budget excludes them, because
@@ -77,10 +77,10 @@ pub struct QuestionTable {
     unclaimed: UnclaimedSessions,
     bytes_max: usize,
     phase: TablePhase,
-    /// The questions that events were checked against since [`QuestionTable::take_work`].
+    /// The questions that events were checked against since [`QuestionTable::take_work_count`].
     checks: usize,
     losses: QuestionLosses,
-    /// The open questions that were dropped since [`QuestionTable::take_dropped`].
+    /// The open questions that were dropped since [`QuestionTable::take_dropped_count`].
     dropped: u64,
     is_changed: bool,
     /// The changes that `history.db` must record. `None` without it.
@@ -105,42 +105,42 @@ impl QuestionTable {
 
     /// Returns false only if [`QuestionTable::apply`] would ignore an event of this session.
     #[inline]
-    pub(crate) fn concerns(&self, session: &str, event: &Event<'_>) -> bool {
-        EventRole::of(event) != EventRole::Other || self.entries.may_have(session)
+    pub(crate) fn may_be_affected_by(&self, session: &str, event: &Event<'_>) -> bool {
+        EventRole::from_event(event) != EventRole::Other || self.entries.may_have_questions(session)
     }
 
     /// Sets the time of day for the events that follow, which ends a restore.
-    pub(crate) fn note_time(&mut self, now_ms: u64) {
+    pub(crate) fn set_time(&mut self, now_ms: u64) {
         self.phase = TablePhase::Running { now_ms };
     }
 
     /// Returns the work of applying events since the last call, counted in events.
     #[inline]
-    pub(crate) fn take_work(&mut self) -> usize {
+    pub(crate) fn take_work_count(&mut self) -> usize {
         std::mem::take(&mut self.checks) / CHECKS_PER_EVENT
     }
 
     /// Applies an event that the principal with the key `publisher` has published.
     pub(crate) fn apply(&mut self, event: &Event<'_>, arrival: u64, publisher: u64) {
         let is_update = self.apply_to_open(event, arrival, true);
-        if EventRole::of(event) != EventRole::Request {
+        if EventRole::from_event(event) != EventRole::Request {
             return;
         }
         let session = event.session().unwrap_or_default();
-        let is_repeated = self.entries.of_session(session).any(|(_, open)| open.has_event(event.id()));
+        let is_repeated = self.entries.for_session(session).any(|(_, open)| open.has_event(event.id()));
         if is_update || is_repeated || event.position().is_none() || self.endings.has_ended(event) {
-            return self.record(QuestionChange::Closed(arrival));
+            return self.record_change(QuestionChange::Closed(arrival));
         }
-        let mut question = Question::of(event, publisher);
+        let mut question = Question::from_request(event, publisher);
         question.is_truncated = self.add_event(&mut question, event);
-        let arrival = self.vacant_arrival(arrival);
+        let arrival = self.next_unused_arrival(arrival);
         self.admit(arrival, question);
-        if self.entries.of_session(session).nth(SESSION_QUESTIONS_MAX).is_some() {
-            let oldest = self.entries.of_session(session).min_by_key(|(_, open)| !self.has_expired(open));
+        if self.entries.for_session(session).nth(SESSION_QUESTIONS_MAX).is_some() {
+            let oldest = self.entries.for_session(session).min_by_key(|(_, open)| !self.has_expired(open));
             oldest.map(|(arrival, _)| arrival).into_iter().for_each(|arrival| self.evict(arrival));
         }
-        if let Some(client) = self.entries.client_of(session).cloned() {
-            self.record(QuestionChange::Claimed(arrival, client));
+        if let Some(client) = self.entries.last_claimant(session).cloned() {
+            self.record_change(QuestionChange::Claimed(arrival, client));
         }
     }
 
@@ -150,11 +150,11 @@ impl QuestionTable {
     /// closes one of several questions then closes none.
     pub(crate) fn apply_to_open(&mut self, event: &Event<'_>, event_arrival: u64, is_new: bool) -> bool {
         let Some(session) = event.session().filter(|_| event.position().is_some()) else { return false };
-        let role = EventRole::of(event);
-        let is_for_terminal = rules::is_for_terminal(event);
+        let role = EventRole::from_event(event);
+        let is_for_terminal = rules::moves_question_to_terminal(event);
         self.endings.record(event, role);
-        let effect_on = |(arrival, open): (u64, &Question)| (arrival, open.effect_of(event, role, is_for_terminal));
-        let effects: Vec<_> = self.entries.of_session(session).map(effect_on).collect();
+        let effect_on = |(arrival, open): (u64, &Question)| (arrival, open.event_effect(event, role, is_for_terminal));
+        let effects: Vec<_> = self.entries.for_session(session).map(effect_on).collect();
         self.checks += effects.len();
         let mut is_update = false;
         let mut candidates = Vec::new();
@@ -172,24 +172,24 @@ impl QuestionTable {
             }
         }
         if let Some(&question) = candidates.first() {
-            self.record(QuestionChange::CallApplied { question, call: event_arrival });
-            if self.endings.spend_call(event) && is_new {
-                self.record(QuestionChange::CallSpent { question, key: call_key(event.id()) });
-                self.close_likeliest(&candidates, event);
+            self.record_change(QuestionChange::CallApplied { question, call: event_arrival });
+            if self.endings.mark_call_used(event) && is_new {
+                self.record_change(QuestionChange::CallSpent { question, key: call_key(event.id()) });
+                self.close_best_match(&candidates, event);
             }
         }
         is_update
     }
 
     /// Remembers a [`QuestionChange::CallSpent`] from before a restart.
-    pub(crate) fn restore_spent_call(&mut self, session: &str, key: u64) {
-        self.endings.restore_call(session, key);
+    pub(crate) fn restore_used_call(&mut self, session: &str, key: u64) {
+        self.endings.restore_used_call(session, key);
     }
 
     /// Closes the candidate that fits a tool call best.
-    fn close_likeliest(&mut self, candidates: &[u64], call: &Event<'_>) {
-        let quotations = rules::quotations(call);
-        let likeness = |arrival: &&u64| self.entries.all().get(arrival).map(|open| open.likeness(call, &quotations));
+    fn close_best_match(&mut self, candidates: &[u64], call: &Event<'_>) {
+        let quotations = rules::tool_call_quotations(call);
+        let likeness = |arrival: &&u64| self.entries.all().get(arrival).map(|open| open.match_score(call, &quotations));
         if let Some(arrival) = candidates.iter().rev().max_by_key(likeness) {
             self.close(*arrival);
         }
@@ -207,7 +207,7 @@ impl QuestionTable {
     /// Appends a copy of an event to a question. Returns whether it had to leave out the payload.
     fn add_event(&self, question: &mut Question, event: &Event<'_>) -> bool {
         let mut lowered = Vec::new();
-        let is_truncated = event.raw().len() > self.limit_of(question.publisher) / EVENT_SHARE
+        let is_truncated = event.raw().len() > self.publisher_bytes_max(question.publisher) / EVENT_SHARE
             && matches!(capture::lower(event, Capture::None, &mut lowered), Lowered::Rewritten(_));
         let mut events: Batch = std::mem::take(&mut question.events);
         match is_truncated {
@@ -220,8 +220,8 @@ impl QuestionTable {
     }
 
     /// Returns the bytes that a principal may hold. It keeps what it has if the others' share has grown since.
-    fn limit_of(&self, publisher: u64) -> usize {
-        let own = self.entries.bytes_of(publisher);
+    fn publisher_bytes_max(&self, publisher: u64) -> usize {
+        let own = self.entries.publisher_bytes(publisher);
         let others = self.entries.bytes() - own;
         let left = self.bytes_max.saturating_sub(others);
         own.max(match self.phase {
@@ -232,15 +232,15 @@ impl QuestionTable {
     }
 
     /// Returns the first unused number from `arrival` on. In an old snapshot, different owners used the same numbers.
-    fn vacant_arrival(&self, arrival: u64) -> u64 {
+    fn next_unused_arrival(&self, arrival: u64) -> u64 {
         (arrival..u64::MAX).find(|number| !self.entries.all().contains_key(number)).unwrap_or(arrival)
     }
 
     /// Stores a question, and then drops its principal's expired and oldest questions until that is within its limit.
     fn admit(&mut self, arrival: u64, question: Question) {
         let publisher = question.publisher;
-        let limit = self.limit_of(publisher);
-        let fits = bytes_of(&question) <= limit;
+        let limit = self.publisher_bytes_max(publisher);
+        let fits = question_bytes(&question) <= limit;
         // A restore has no clock, but what had expired before this question was asked is expired now.
         let now_ms = self.phase.now_ms().unwrap_or(question.asked_ms.max(0).unsigned_abs());
         self.entries.insert(arrival, question);
@@ -248,7 +248,7 @@ impl QuestionTable {
         if !fits {
             self.evict(arrival);
         }
-        while self.entries.bytes_of(publisher) > limit
+        while self.entries.publisher_bytes(publisher) > limit
             && let Some(next) = self.entries.first_to_drop(publisher, now_ms)
         {
             self.evict(next);
@@ -262,10 +262,10 @@ impl QuestionTable {
     /// Drops a question for lack of capacity.
     fn evict(&mut self, arrival: u64) {
         if let Some(question) = self.entries.all().get(&arrival).filter(|question| !self.has_expired(question)) {
-            let loss = QuestionLoss { arrival, until_ms: question.missed_until(self.phase.now_ms()) };
+            let loss = QuestionLoss { arrival, until_ms: question.incomplete_until_if_lost(self.phase.now_ms()) };
             self.losses.add(question.publisher, question.request().session().unwrap_or_default(), loss);
             self.dropped += 1;
-            self.record(QuestionChange::Lost(loss));
+            self.record_change(QuestionChange::Lost(loss));
         }
         self.close(arrival);
     }
@@ -273,7 +273,7 @@ impl QuestionTable {
     /// Removes the question with this arrival number, if there is one, and its row in `history.db`.
     pub(crate) fn close(&mut self, arrival: u64) {
         self.entries.remove(arrival);
-        self.record(QuestionChange::Closed(arrival));
+        self.record_change(QuestionChange::Closed(arrival));
     }
 
     fn close_all(&mut self, arrivals: Vec<u64>) {
@@ -282,7 +282,7 @@ impl QuestionTable {
 
     /// Closes a session's questions from before `epoch`.
     pub(crate) fn close_before_epoch(&mut self, session: &str, epoch: u64) {
-        let earlier = self.entries.of_session(session).filter(|(_, open)| open.epoch() < epoch);
+        let earlier = self.entries.for_session(session).filter(|(_, open)| open.epoch() < epoch);
         self.close_all(earlier.map(|(arrival, _)| arrival).collect());
     }
 
@@ -294,9 +294,9 @@ impl QuestionTable {
 
     /// Forgets a session. Returns whether it had questions.
     pub(crate) fn erase(&mut self, session: &str) -> bool {
-        self.endings.forget(session);
-        self.losses.forget_name(session);
-        let arrivals: Vec<u64> = self.entries.of_session(session).map(|(arrival, _)| arrival).collect();
+        self.endings.remove_session(session);
+        self.losses.erase_session_name(session);
+        let arrivals: Vec<u64> = self.entries.for_session(session).map(|(arrival, _)| arrival).collect();
         let had_questions = !arrivals.is_empty();
         self.close_all(arrivals);
         had_questions
@@ -305,30 +305,30 @@ impl QuestionTable {
     /// Updates the claim on a session, if that has questions.
     pub(crate) fn set_claim(&mut self, session: &str, claim: SessionClaim<'_>) {
         let Some(client) = self.entries.set_claim(session, claim, &self.unclaimed) else { return };
-        let arrivals: Vec<u64> = self.entries.of_session(session).map(|(arrival, _)| arrival).collect();
+        let arrivals: Vec<u64> = self.entries.for_session(session).map(|(arrival, _)| arrival).collect();
         for arrival in arrivals {
-            self.record(QuestionChange::Claimed(arrival, Arc::clone(&client)));
+            self.record_change(QuestionChange::Claimed(arrival, Arc::clone(&client)));
         }
     }
 
     /// Returns the questions below an arrival number, newest first. They may have expired.
-    pub(crate) fn before(&self, arrival: u64) -> impl Iterator<Item = (u64, &Question)> {
+    pub(crate) fn questions_before(&self, arrival: u64) -> impl Iterator<Item = (u64, &Question)> {
         self.entries.all().range(..arrival).rev().map(|(arrival, question)| (*arrival, question))
     }
 
     /// Returns whether the agent's next step can end one of a session's questions.
-    pub(crate) fn awaits_step(&self, session: &str) -> bool {
-        self.entries.of_session(session).any(|(_, open)| open.stage == QuestionStage::Moved)
+    pub(crate) fn is_waiting_for_agent_step(&self, session: &str) -> bool {
+        self.entries.for_session(session).any(|(_, open)| open.stage == QuestionStage::Moved)
     }
 
     /// Returns until when the table may lack an open question that a client with these grants could read.
     pub(crate) fn incomplete_until(&self, grants: Option<&GrantList>) -> u64 {
-        self.losses.within(grants).until_ms
+        self.losses.loss_visible_to(grants).until_ms
     }
 
     /// Records a loss of questions whose sessions are unknown.
     pub(crate) fn add_loss(&mut self, loss: QuestionLoss) {
-        self.losses.add_anywhere(loss);
+        self.losses.add_for_unknown_session(loss);
         self.is_changed = true;
     }
 
@@ -362,7 +362,7 @@ impl QuestionTable {
     }
 
     /// Makes [`QuestionTable::take_changes`] return what `history.db` must record.
-    pub(crate) fn keep_journal(&mut self) {
+    pub(crate) fn enable_journal(&mut self) {
         self.journal = Some(Vec::new());
     }
 
@@ -373,11 +373,11 @@ impl QuestionTable {
     }
 
     /// Returns how many open questions were dropped since the last call.
-    pub(crate) fn take_dropped(&mut self) -> u64 {
+    pub(crate) fn take_dropped_count(&mut self) -> u64 {
         std::mem::take(&mut self.dropped)
     }
 
-    fn record(&mut self, change: QuestionChange) {
+    fn record_change(&mut self, change: QuestionChange) {
         self.is_changed = true;
         if let Some(journal) = &mut self.journal {
             journal.push(change);

@@ -44,7 +44,7 @@ pub(crate) enum EventRole {
 
 impl EventRole {
     #[inline]
-    pub(crate) fn of(event: &Event<'_>) -> Self {
+    pub(crate) fn from_event(event: &Event<'_>) -> Self {
         // Matching bytes rejects most types after one or two of them.
         match event.kind().as_bytes() {
             b"attention.requested" => Self::Request,
@@ -100,14 +100,16 @@ pub(crate) struct Question {
 
 impl Question {
     /// Creates the question that `request` asks. The caller must add the event itself.
-    pub(super) fn of(request: &Event<'_>, publisher: u64) -> Self {
+    pub(super) fn from_request(request: &Event<'_>, publisher: u64) -> Self {
         let expiry = data_member(request, "expires_at").map(|value| value.string().unwrap_or(value.text.into()));
         Self {
             events: Batch::default(),
-            stage: if excludes_relay(request) { QuestionStage::Terminal } else { QuestionStage::Asked },
+            stage: if is_unanswerable_by_command(request) { QuestionStage::Terminal } else { QuestionStage::Asked },
             publisher,
             asked_ms: request.time_ms(),
-            deadline_ms: expiry.and_then(|text| timestamp::latest_unix_ms(&text)).map(|ms| ms.max(0).unsigned_abs()),
+            deadline_ms: expiry
+                .and_then(|text| timestamp::parse_deadline_unix_ms(&text))
+                .map(|ms| ms.max(0).unsigned_abs()),
             expired_ms: None,
             prompt_start: Box::default(),
             is_truncated: false,
@@ -140,7 +142,7 @@ impl Question {
     }
 
     /// Returns until when a list is incomplete if it loses the question at `now_ms`.
-    pub(crate) fn missed_until(&self, now_ms: Option<u64>) -> u64 {
+    pub(crate) fn incomplete_until_if_lost(&self, now_ms: Option<u64>) -> u64 {
         self.deadline_ms.into_iter().chain(now_ms.map(|now_ms| now_ms + LOSS_MS)).min().unwrap_or(u64::MAX)
     }
 
@@ -153,12 +155,12 @@ impl Question {
         self.events.events().any(|event| event.id() == id)
     }
 
-    pub(super) fn effect_of(&self, event: &Event<'_>, role: EventRole, is_for_terminal: bool) -> EventEffect {
-        self.view().effect_of(event, role, is_for_terminal)
+    pub(super) fn event_effect(&self, event: &Event<'_>, role: EventRole, is_for_terminal: bool) -> EventEffect {
+        self.view().event_effect(event, role, is_for_terminal)
     }
 
-    pub(super) fn likeness(&self, call: &Event<'_>, quotations: &[String]) -> impl Ord + use<> {
-        self.view().likeness(call, quotations)
+    pub(super) fn match_score(&self, call: &Event<'_>, quotations: &[String]) -> impl Ord + use<> {
+        self.view().match_score(call, quotations)
     }
 
     #[inline]
@@ -171,9 +173,9 @@ impl Question {
             asked_at: Position { epoch: request.epoch(), seq: request.seq().unwrap_or(0) },
             moved_at: self.updates().next().and_then(|update| update.position()),
             announced_within: 1,
-            run: run_of(&request),
-            call: given(&request, Attribute::Cause).unwrap_or_default(),
-            tool: given(&request, Attribute::Subject).unwrap_or_default(),
+            run: event_run_id(&request),
+            call: non_empty_attribute(&request, Attribute::Cause).unwrap_or_default(),
+            tool: non_empty_attribute(&request, Attribute::Subject).unwrap_or_default(),
             prompt_start: &self.prompt_start,
         }
     }
@@ -198,15 +200,15 @@ pub(crate) struct QuestionView<'a> {
 impl QuestionView<'_> {
     /// Returns what an event of the question's session does to it. `is_for_terminal` is the result of that function.
     #[inline]
-    pub(crate) fn effect_of(&self, event: &Event<'_>, role: EventRole, is_for_terminal: bool) -> EventEffect {
+    pub(crate) fn event_effect(&self, event: &Event<'_>, role: EventRole, is_for_terminal: bool) -> EventEffect {
         if event.epoch() > self.asked_at.epoch {
             return EventEffect::Closes;
         }
         let follows = event.position().is_none_or(|at| at >= self.asked_at);
         match role {
             EventRole::SessionEnd if follows => EventEffect::Closes,
-            EventRole::RunEnd if follows && run_of(event) == self.run => EventEffect::Closes,
-            EventRole::Outcome if !named_ids(event).any(|id| self.ids.contains(&id)) => EventEffect::None,
+            EventRole::RunEnd if follows && event_run_id(event) == self.run => EventEffect::Closes,
+            EventRole::Outcome if !referenced_question_ids(event).any(|id| self.ids.contains(&id)) => EventEffect::None,
             EventRole::Outcome if !is_for_terminal => EventEffect::Closes,
             EventRole::Outcome if self.moved_at.is_none() => EventEffect::Updates(QuestionStage::Moved),
             _ if self.stage != QuestionStage::Moved => EventEffect::None,
@@ -214,7 +216,7 @@ impl QuestionView<'_> {
             EventRole::Request if is_for_terminal && self.is_announced_by(event) => {
                 EventEffect::Updates(QuestionStage::Terminal)
             }
-            EventRole::Other => self.effect_of_step(event),
+            EventRole::Other => self.agent_step_effect(event),
             _ => EventEffect::None,
         }
     }
@@ -222,15 +224,17 @@ impl QuestionView<'_> {
     /// Returns whether a request after the move only announces the prompt in the terminal, as Claude Code's does.
     fn is_announced_by(&self, request: &Event<'_>) -> bool {
         let distance = request.seq().zip(self.moved_at).map_or(0, |(seq, moved)| seq.saturating_sub(moved.seq));
-        distance <= self.announced_within && given(request, Attribute::Subject).is_none()
+        distance <= self.announced_within && non_empty_attribute(request, Attribute::Subject).is_none()
     }
 
     /// Returns whether an event after the move shows that the agent no longer waits at its prompt.
-    fn effect_of_step(&self, event: &Event<'_>) -> EventEffect {
+    fn agent_step_effect(&self, event: &Event<'_>) -> EventEffect {
         let kind = event.kind();
         let is_tool = kind.starts_with("tool.");
         let is_step = is_tool || matches!(kind, "run.started" | "session.started" | "delegation.subagent.stopped");
-        let differs = |attribute, own: &str| !own.is_empty() && given(event, attribute).is_some_and(|text| text != own);
+        let differs = |attribute, own: &str| {
+            !own.is_empty() && non_empty_attribute(event, attribute).is_some_and(|text| text != own)
+        };
         // Subagents and parallel calls continue while one call waits.
         let is_other_call = is_tool && kind != "tool.requested" && differs(Attribute::Cause, self.call);
         if !is_step || is_other_call || differs(Attribute::Run, self.run) {
@@ -240,11 +244,11 @@ impl QuestionView<'_> {
         if is_tool && self.call.is_empty() { EventEffect::MayClose } else { EventEffect::Closes }
     }
 
-    /// Ranks how well the request fits a tool call: first by which of its [`quotations`] the prompt has, then by the
+    /// Ranks how well the request fits a tool call: first by which of its [`tool_call_quotations`] the prompt has, then by the
     /// tool's name, and then by how early it moved.
-    pub(crate) fn likeness(&self, call: &Event<'_>, quotations: &[String]) -> impl Ord + use<> {
+    pub(crate) fn match_score(&self, call: &Event<'_>, quotations: &[String]) -> impl Ord + use<> {
         let quoting = quotations.iter().rposition(|quotation| self.prompt_start.contains(quotation));
-        let is_same_tool = self.tool == given(call, Attribute::Subject).unwrap_or_default();
+        let is_same_tool = self.tool == non_empty_attribute(call, Attribute::Subject).unwrap_or_default();
         (quoting, is_same_tool, Reverse(self.moved_at))
     }
 }
@@ -256,7 +260,7 @@ pub(crate) fn prompt_start(request: &Event<'_>) -> Box<str> {
 }
 
 /// Returns the texts by which a prompt may quote a tool call, the most certain last.
-pub(crate) fn quotations(call: &Event<'_>) -> Vec<String> {
+pub(crate) fn tool_call_quotations(call: &Event<'_>) -> Vec<String> {
     let Some(argument) = main_argument(call).filter(|argument| !argument.is_empty()) else { return Vec::new() };
     let start = &argument[..argument.floor_char_boundary(SEARCHED_BYTES / 2)];
     vec![start.to_owned(), format!("— {start} ("), format!("— {start}\n")]
@@ -264,41 +268,41 @@ pub(crate) fn quotations(call: &Event<'_>) -> Vec<String> {
 
 fn main_argument(call: &Event<'_>) -> Option<String> {
     let arguments = data_member(call, "args").or_else(|| data_member(call, "args_redacted"))?;
-    let main = MAIN_ARGUMENTS.iter().find_map(|name| arguments.present(name)).unwrap_or(arguments);
+    let main = MAIN_ARGUMENTS.iter().find_map(|name| arguments.non_null_member(name)).unwrap_or(arguments);
     let words = || main.elements().map(Value::string).collect::<Option<Vec<_>>>().map(|words| words.join(" "));
     if main.kind == Kind::Array { words() } else { main.string().map(String::from) }
 }
 
 /// Returns whether an event says that the agent asks in its terminal from now on.
-pub(crate) fn is_for_terminal(event: &Event<'_>) -> bool {
+pub(crate) fn moves_question_to_terminal(event: &Event<'_>) -> bool {
     match event.kind() {
         "attention.timeout" if TERMINAL_AGENTS.contains(&event.agent()) => true,
-        "attention.timeout" | "attention.resolved" | REQUEST => excludes_relay(event),
+        "attention.timeout" | "attention.resolved" | REQUEST => is_unanswerable_by_command(event),
         _ => false,
     }
 }
 
 /// Returns the ids by which an outcome can name its question.
-pub(super) fn named_ids<'a>(outcome: &Event<'a>) -> impl Iterator<Item = &'a str> + use<'a> {
-    given(outcome, Attribute::Subject).into_iter().chain(given(outcome, Attribute::Cause))
+pub(super) fn referenced_question_ids<'a>(outcome: &Event<'a>) -> impl Iterator<Item = &'a str> + use<'a> {
+    non_empty_attribute(outcome, Attribute::Subject).into_iter().chain(non_empty_attribute(outcome, Attribute::Cause))
 }
 
 /// Returns an event's run, or "" if it has none.
-pub(super) fn run_of<'a>(event: &Event<'a>) -> &'a str {
+pub(super) fn event_run_id<'a>(event: &Event<'a>) -> &'a str {
     event.attribute(Attribute::Run).unwrap_or_default()
 }
 
 /// Returns an attribute unless it is absent or empty.
-pub(crate) fn given<'a>(event: &Event<'a>, attribute: Attribute) -> Option<&'a str> {
+pub(crate) fn non_empty_attribute<'a>(event: &Event<'a>, attribute: Attribute) -> Option<&'a str> {
     event.attribute(attribute).filter(|text| !text.is_empty())
 }
 
 /// Returns whether an event says that no command can answer.
-fn excludes_relay(event: &Event<'_>) -> bool {
+fn is_unanswerable_by_command(event: &Event<'_>) -> bool {
     let channels = data_member(event, "respond_via").filter(|channels| channels.kind == Kind::Array);
     channels.is_some_and(|channels| !channels.elements().any(|channel| channel.string().as_deref() == Some("control")))
 }
 
 fn data_member<'a>(event: &Event<'a>, name: &str) -> Option<Value<'a>> {
-    json::value_at(event.raw_text(), 0)?.member("data")?.present(name)
+    json::value_at(event.raw_text(), 0)?.member("data")?.non_null_member(name)
 }

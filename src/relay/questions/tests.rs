@@ -19,12 +19,12 @@ impl Fixture {
     fn new() -> Self {
         let limits = Limits { replay_bytes_max: 0, ..Limits::default() };
         let mut table = QuestionTable::new(&limits, 1, UnclaimedSessions::default());
-        table.note_time(NOW);
+        table.set_time(NOW);
         Self { table, arrival: 0 }
     }
 
     /// Applies events to the session `s`.
-    fn with(events: &[&str]) -> Self {
+    fn with_events(events: &[&str]) -> Self {
         let mut fixture = Self::new();
         events.iter().for_each(|members| fixture.apply("s", 0, members));
         fixture
@@ -35,14 +35,14 @@ impl Fixture {
         self.arrival += 1;
         let seq = if members.contains("\"seq\"") { String::new() } else { format!(r#""seq":{},"#, self.arrival) };
         with_event(&format!(r#""session":"{session}",{seq}{members}"#), |event| {
-            if self.table.concerns(session, &event) {
+            if self.table.may_be_affected_by(session, &event) {
                 self.table.apply(&event, self.arrival, publisher);
             }
         });
     }
 
     /// Returns the open questions, oldest first, each as the ids of its events.
-    fn open(&self) -> Vec<String> {
+    fn open_questions(&self) -> Vec<String> {
         let open = self.table.entries.all().values().filter(|question| !question.has_expired(NOW));
         open.map(|question| question.events.events().map(|event| event.id()).collect::<Vec<_>>().join(" ")).collect()
     }
@@ -51,7 +51,7 @@ impl Fixture {
         self.table.incomplete_until(None) > now_ms
     }
 
-    fn count_of(&self, publisher: u64) -> usize {
+    fn publisher_question_count(&self, publisher: u64) -> usize {
         self.table.entries.all().values().filter(|question| question.publisher == publisher).count()
     }
 
@@ -61,9 +61,9 @@ impl Fixture {
 }
 
 #[track_caller]
-fn check(cases: &[(&[&str], &[&str])]) {
+fn check_open_questions(cases: &[(&[&str], &[&str])]) {
     for (events, expected) in cases {
-        assert_eq!(Fixture::with(events).open(), *expected, "{events:?}");
+        assert_eq!(Fixture::with_events(events).open_questions(), *expected, "{events:?}");
     }
 }
 
@@ -72,7 +72,7 @@ fn an_outcome_closes_the_question_that_it_names() {
     for kind in ["answered", "resolved", "timeout"] {
         for attribute in ["subject", "cause"] {
             let naming = |id| format!(r#""type":"attention.{kind}","{attribute}":"{id}""#);
-            check(&[(&[ASK, &naming("q")], &[]), (&[ASK, &naming("other")], &["q"])]);
+            check_open_questions(&[(&[ASK, &naming("q")], &[]), (&[ASK, &naming("other")], &["q"])]);
         }
     }
 }
@@ -83,7 +83,7 @@ fn a_question_closes_with_its_run_session_or_epoch() {
     for kind in ["finished", "failed", "cancelled"] {
         let end = format!(r#""type":"run.{kind}""#);
         let of_run = |run| format!(r#"{end},"run":"{run}""#);
-        check(&[
+        check_open_questions(&[
             (&[ASK, &of_run("r")], &[]),
             (&[ASK, &of_run("other")], &["q"]),
             (&[ASK, &end], &["q"]),
@@ -91,7 +91,7 @@ fn a_question_closes_with_its_run_session_or_epoch() {
             (&[ASK, &format!(r#"{},"seq":0"#, of_run("r"))], &["q"]),
         ]);
     }
-    check(&[
+    check_open_questions(&[
         (&[ASK, r#""type":"session.ended""#], &[]),
         (&[ASK, r#""type":"session.ended","seq":0"#], &["q"]),
         (&[ASK, r#""type":"progress.status","epoch":1"#], &[]),
@@ -108,16 +108,16 @@ fn a_late_or_repeated_request_does_not_reopen_a_question() {
         r#""type":"run.finished","run":"r","seq":2"#,
         r#""type":"session.ended","seq":2"#,
     ] {
-        check(&[(&[end, &first], &[]), (&[&first, end, &first], &[]), (&[end, &later], &["q"])]);
+        check_open_questions(&[(&[end, &first], &[]), (&[&first, end, &first], &[]), (&[end, &later], &["q"])]);
     }
-    check(&[(&[&first, &first], &["q"])]);
+    check_open_questions(&[(&[&first, &first], &["q"])]);
 }
 
 #[test]
 fn a_question_moves_to_the_terminal_until_the_agent_continues() {
     let timeout_of = |agent| format!(r#""type":"attention.timeout","id":"t","subject":"q","agent":"{agent}""#);
     let resolved = MOVE.replace("timeout", "resolved");
-    check(&[
+    check_open_questions(&[
         (&[ASK, MOVE], &["q t"]),
         (&[ASK, MOVE, MOVE], &["q t"]),
         (&[ASK, &resolved], &["q t"]),
@@ -137,8 +137,8 @@ fn a_question_moves_to_the_terminal_until_the_agent_continues() {
 }
 
 #[test]
-fn the_announcement_of_a_moved_question_is_not_a_second_question() {
-    check(&[
+fn terminal_prompt_for_a_moved_question_does_not_open_a_second_one() {
+    check_open_questions(&[
         (&[ASK, MOVE, ANNOUNCE], &["q t n"]),
         (&[ASK, MOVE, ANNOUNCE, ANNOUNCE], &["q t n"]),
         (&[ASK, MOVE, ANNOUNCE, r#""type":"tool.requested""#], &["q t n"]),
@@ -149,7 +149,7 @@ fn the_announcement_of_a_moved_question_is_not_a_second_question() {
 }
 
 #[test]
-fn a_call_closes_only_the_moved_question_that_quotes_it() {
+fn tool_call_closes_only_the_terminal_question_that_quotes_it() {
     let ask =
         |id, command| format!(r#""type":"attention.requested","id":"{id}","data":{{"prompt":"Run — {command}"}}"#);
     let moved = |id| format!(r#""type":"attention.timeout","id":"t","subject":"{id}","agent":"codex""#);
@@ -158,12 +158,12 @@ fn a_call_closes_only_the_moved_question_that_quotes_it() {
     for (arguments, left) in [(r#"{"command":"ls"}"#, "a t"), (r#"{"cmd":["ls","-l"]}"#, "b t"), ("{}", "b t")] {
         let call = call(arguments);
         let events = [&both[0], &both[1], &both[2], &both[3], &call, r#""type":"tool.completed","cause":"c""#];
-        check(&[(&events, &[left])]);
+        check_open_questions(&[(&events, &[left])]);
     }
 }
 
 #[test]
-fn a_question_expires_in_every_notation_and_a_local_time_in_the_last_zone() {
+fn expiry_accepts_all_time_formats_and_reads_local_times_as_utc_minus_12() {
     for (expires_at, is_open) in [
         (r#""2026-01-01T00:00:00Z""#, false),
         (r#""2026-01-01T00:00:01Z""#, true),
@@ -176,8 +176,8 @@ fn a_question_expires_in_every_notation_and_a_local_time_in_the_last_zone() {
         (r#""in 5""#, true),
         ("null", true),
     ] {
-        let fixture = Fixture::with(&[&format!(r#"{ASK},"data":{{"expires_at":{expires_at}}}"#)]);
-        assert_eq!(fixture.open().len(), usize::from(is_open), "{expires_at}");
+        let fixture = Fixture::with_events(&[&format!(r#"{ASK},"data":{{"expires_at":{expires_at}}}"#)]);
+        assert_eq!(fixture.open_questions().len(), usize::from(is_open), "{expires_at}");
     }
 }
 
@@ -185,13 +185,13 @@ fn a_question_expires_in_every_notation_and_a_local_time_in_the_last_zone() {
 fn an_expired_question_can_move_to_the_terminal_until_it_is_removed() {
     let expiring = format!(r#"{ASK},"data":{{"expires_at":"2026-01-01T00:00:00Z"}}"#);
     for (waited_ms, expected) in [(EXPIRED_MS - 1, vec!["q t"]), (EXPIRED_MS, vec![])] {
-        let mut fixture = Fixture::with(&[&expiring]);
+        let mut fixture = Fixture::with_events(&[&expiring]);
         assert_eq!(fixture.table.sweep(NOW - 1), QuestionSummary { open: 1, oldest_ms: Some(NOW), next_ms: Some(NOW) });
         let hidden = QuestionSummary { open: 0, oldest_ms: None, next_ms: Some(NOW + EXPIRED_MS) };
         assert_eq!(fixture.table.sweep(NOW), hidden);
         fixture.table.sweep(NOW + waited_ms);
         fixture.apply("s", 0, MOVE);
-        assert_eq!(fixture.open(), expected);
+        assert_eq!(fixture.open_questions(), expected);
     }
 }
 
@@ -202,12 +202,16 @@ fn a_flood_replaces_only_its_own_principals_questions() {
     assert!(!fixture.is_incomplete(NOW));
     for flooder in 2..40 {
         fixture.flood(flooder, 200);
-        assert_eq!(fixture.count_of(1), 30);
+        assert_eq!(fixture.publisher_question_count(1), 30);
         assert!(fixture.table.entries.bytes() <= fixture.table.bytes_max);
     }
-    assert!(fixture.count_of(2) > 0 && fixture.count_of(3) > 0 && fixture.is_incomplete(NOW));
-    let kept: usize = (1..40).map(|publisher| fixture.count_of(publisher)).sum();
-    assert_eq!(fixture.table.take_dropped() as usize, 30 + 38 * 200 - kept);
+    assert!(
+        fixture.publisher_question_count(2) > 0
+            && fixture.publisher_question_count(3) > 0
+            && fixture.is_incomplete(NOW)
+    );
+    let kept: usize = (1..40).map(|publisher| fixture.publisher_question_count(publisher)).sum();
+    assert_eq!(fixture.table.take_dropped_count() as usize, 30 + 38 * 200 - kept);
     fixture.table.close_until(u64::MAX);
     assert_eq!((fixture.table.entries.bytes(), fixture.is_incomplete(NOW)), (0, false));
 }
@@ -223,13 +227,13 @@ fn an_overflow_is_reported_until_the_dropped_questions_have_expired_or_for_a_wee
 }
 
 #[test]
-fn a_loss_is_reported_however_many_principals_have_one() {
+fn dropped_questions_are_reported_for_any_number_of_principals() {
     let mut losses = QuestionLosses::default();
     for number in 1..3 * losses::PRINCIPALS_MAX as u64 {
         let loss = QuestionLoss { arrival: number, until_ms: number };
         // These names differ in the middle of a character.
         ["é", "è"].iter().for_each(|session| losses.add(number, session, loss));
-        assert_eq!(losses.within(None), loss);
+        assert_eq!(losses.loss_visible_to(None), loss);
     }
 }
 
@@ -240,36 +244,36 @@ fn a_session_keeps_its_newest_questions() {
     for number in 0..=SESSION_QUESTIONS_MAX {
         fixture.apply("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#));
     }
-    assert_eq!((fixture.open().len(), &*fixture.open()[0]), (SESSION_QUESTIONS_MAX, "q1"));
+    assert_eq!((fixture.open_questions().len(), &*fixture.open_questions()[0]), (SESSION_QUESTIONS_MAX, "q1"));
     assert!(fixture.is_incomplete(NOW));
 }
 
 #[test]
 fn an_erased_session_can_ask_the_same_question_again() {
     let first = format!(r#"{ASK},"seq":1"#);
-    let mut fixture = Fixture::with(&[&first, r#""type":"session.ended""#]);
+    let mut fixture = Fixture::with_events(&[&first, r#""type":"session.ended""#]);
     assert!(!fixture.table.erase("s"));
     fixture.apply("s", 0, &first);
-    assert_eq!(fixture.open(), ["q"]);
+    assert_eq!(fixture.open_questions(), ["q"]);
 }
 
 #[test]
 fn expired_questions_are_dropped_before_an_older_open_one() {
-    let mut fixture = Fixture::with(&[ASK]);
+    let mut fixture = Fixture::with_events(&[ASK]);
     let expired = r#""type":"attention.requested","data":{"expires_at":"2025-01-01T00:00:00Z"}"#;
     (0..300).for_each(|number| fixture.apply(&format!("s{number}"), 0, expired));
-    assert_eq!((fixture.open(), fixture.is_incomplete(NOW)), (vec!["q".to_owned()], false));
+    assert_eq!((fixture.open_questions(), fixture.is_incomplete(NOW)), (vec!["q".to_owned()], false));
 }
 
 #[test]
 fn a_restore_drops_expired_questions_before_an_older_open_one() {
-    let mut fixture = Fixture::with(&[ASK]);
+    let mut fixture = Fixture::with_events(&[ASK]);
     fixture.table.phase = TablePhase::Restoring;
     let expired = r#""type":"attention.requested","id":"old","data":{"expires_at":"2001-01-01T00:00:00Z"}"#;
     (0..200).for_each(|number| fixture.apply(&format!("s{number}"), 0, expired));
-    fixture.table.note_time(NOW);
-    assert!(fixture.count_of(0) < 200, "the table has overflowed");
-    assert_eq!(fixture.open(), ["q"]);
+    fixture.table.set_time(NOW);
+    assert!(fixture.publisher_question_count(0) < 200, "the table has overflowed");
+    assert_eq!(fixture.open_questions(), ["q"]);
     assert!(!fixture.is_incomplete(NOW));
 }
 
@@ -286,42 +290,42 @@ fn erasing_a_session_removes_its_name_from_the_losses_but_keeps_the_warning() {
 }
 
 #[test]
-fn a_restore_keeps_what_the_principals_held_in_any_order() {
+fn restore_keeps_each_principals_questions_regardless_of_order() {
     let mut fixture = Fixture::new();
     fixture.flood(1, 200);
     fixture.flood(2, 200);
-    let counts = [1, 2].map(|publisher| fixture.count_of(publisher));
+    let counts = [1, 2].map(|publisher| fixture.publisher_question_count(publisher));
     let mut restored = Fixture::new();
     restored.table.phase = TablePhase::Restoring;
     restored.arrival = 100;
     restored.flood(2, counts[1]);
     restored.flood(1, counts[0]);
-    assert_eq!([1, 2].map(|publisher| restored.count_of(publisher)), counts);
+    assert_eq!([1, 2].map(|publisher| restored.publisher_question_count(publisher)), counts);
 }
 
 #[test]
 fn checking_an_event_against_many_questions_counts_as_work() {
     let mut fixture = Fixture::new();
     (0..16).for_each(|number| fixture.apply("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#)));
-    fixture.table.take_work();
+    fixture.table.take_work_count();
     fixture.apply("s", 0, r#""type":"progress.status""#);
-    assert_eq!(fixture.table.take_work(), 16 / CHECKS_PER_EVENT);
+    assert_eq!(fixture.table.take_work_count(), 16 / CHECKS_PER_EVENT);
 }
 
 #[test]
 fn a_session_waits_for_its_last_client_only_while_it_has_a_question_and_no_claimant() {
-    let mut fixture = Fixture::with(&[ASK]);
+    let mut fixture = Fixture::with_events(&[ASK]);
     let list = fixture.table.unclaimed.clone();
     fixture.table.set_claim("s", SessionClaim { client: Some("first"), is_held: true });
     fixture.table.set_claim("quiet", SessionClaim::lapsed("first"));
-    assert_eq!(list.of("first"), []);
+    assert_eq!(list.sessions_for_client("first"), []);
     for _repeated in 0..2 {
         fixture.table.set_claim("s", SessionClaim { client: None, is_held: false });
     }
     fixture.apply("s", 0, MOVE);
-    assert_eq!(list.of("first"), ["s".into()]);
+    assert_eq!(list.sessions_for_client("first"), ["s".into()]);
     fixture.table.set_claim("s", SessionClaim::lapsed("second"));
-    assert_eq!((list.of("first"), list.of("second")), (vec![], vec!["s".into()]));
+    assert_eq!((list.sessions_for_client("first"), list.sessions_for_client("second")), (vec![], vec!["s".into()]));
     assert!(fixture.table.erase("s"));
-    assert_eq!(list.of("second"), []);
+    assert_eq!(list.sessions_for_client("second"), []);
 }

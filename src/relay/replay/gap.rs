@@ -1,29 +1,29 @@
 //! The gap rule, for every store: a consumer is told if a session that it watches has lost an event beyond the point
 //! that it has reached, or if the store remembers too little to rule that out.
 //!
-//! That point is a position ([`at_position`], [`is_overtaken`]) or an arrival number ([`ArrivalCheck`]).
+//! That point is a position ([`has_gap_after_position`], [`has_lost_unread_event`]) or an arrival number ([`LossCheck`]).
 
 use std::sync::Arc;
 
-use super::store::{EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, SessionFacts, StoreResult};
-use super::visibility::may_know;
+use super::store::{EventSelection, EventStore, KeyRange, LossWatermarks, ScanItem, SessionMetadata, StoreResult};
+use super::visibility::filter_reveals_session;
 use crate::engine::service::CoreId;
-use crate::protocol::owners::{CoreNumbers, Owners};
+use crate::protocol::owners::{Owners, PerCoreNumbers};
 use crate::relay::buffer::Key;
 use crate::relay::cursor::{OwnerId, ResumePoint};
 use crate::relay::event::{Attribute, Capture, Position};
 use crate::relay::filter::Filter;
-use crate::relay::mail::progress::SessionProgress;
+use crate::relay::mail::read_progress::SessionProgress;
 
 /// Returns whether a consumer that last saw the position `seen` may have missed an event of a session.
-pub(super) fn at_position(
+pub(super) fn has_gap_after_position(
     store: &dyn EventStore,
     selection: &EventSelection<'_>,
-    (name, facts): (&str, Option<&SessionFacts>),
+    (name, facts): (&str, Option<&SessionMetadata>),
     seen: Position,
 ) -> StoreResult<bool> {
-    let (marks, horizon) = (facts.map(|facts| facts.marks).unwrap_or_default(), store.horizon());
-    if marks.is_exhausted(seen) {
+    let (marks, horizon) = (facts.map(|facts| facts.marks).unwrap_or_default(), store.loss_watermarks());
+    if marks.may_have_gap_after(seen) {
         return Ok(true);
     }
     let is_known = [marks.highest_admitted(), marks.highest_evicted()].contains(&Some(seen));
@@ -33,78 +33,82 @@ pub(super) fn at_position(
     // If the store has neither that position nor the next, it may have forgotten the session and begun it again.
     let all = EventSelection { filter: &Filter::everything(), ..selection.clone() };
     let mut next = None;
-    store.by_position(name, KeyRange::After(Some(Key::new(Some(seen), 0))), &all, &mut |item| {
+    store.scan_by_position(name, KeyRange::After(Some(Key::new(Some(seen), 0))), &all, &mut |item| {
         next = item.key().placement();
-        matches!(item, KeyedItem::Skipped(..))
+        matches!(item, ScanItem::Skipped(..))
     })?;
     // The session may have begun after the subscription.
     Ok(next.or(marks.lowest_admitted()).is_none_or(|next| next != seen && !next.follows(seen)))
 }
 
-pub(super) fn loss_stamp(facts: &SessionFacts) -> u64 {
-    facts.marks.evictions().wrapping_add(facts.marks.evicted_arrival())
+pub(super) fn loss_version(facts: &SessionMetadata) -> u64 {
+    facts.marks.eviction_count().wrapping_add(facts.marks.evicted_arrival())
 }
 
 /// Returns whether a session that is being read from the position `from` has lost an unread event since the last page.
-pub(super) fn is_overtaken(facts: Option<&SessionFacts>, from: Option<Position>, at: SessionProgress) -> bool {
-    let Some(facts @ SessionFacts { marks, .. }) = facts else { return true };
+pub(super) fn has_lost_unread_event(
+    facts: Option<&SessionMetadata>,
+    from: Option<Position>,
+    at: SessionProgress,
+) -> bool {
+    let Some(facts @ SessionMetadata { marks, .. }) = facts else { return true };
     let has_lost_unread = match (from, at.last) {
-        (Some(from), last) => marks.evicted_after(from, last),
+        (Some(from), last) => marks.has_evicted_needed_event(from, last),
         (None, last) => last.is_some_and(|last| marks.has_evicted_above(last)),
     };
     let reached = at.last.and_then(Key::placement);
-    (has_lost_unread && loss_stamp(facts) != at.loss_stamp) || reached.is_some_and(|at| marks.begins_after(at))
+    (has_lost_unread && loss_version(facts) != at.loss_stamp) || reached.is_some_and(|at| marks.begins_after(at))
 }
 
 /// The arrival numbers up to which a consumer has read each session.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ReadFloor<'a> {
+pub(super) struct ReadWatermarks<'a> {
     pub(super) owners: &'a Owners,
     /// A lower bound for all sessions.
     pub(super) lowest: u64,
-    pub(super) by_owner: Option<&'a CoreNumbers>,
+    pub(super) by_owner: Option<&'a PerCoreNumbers>,
     pub(super) point: Option<&'a ResumePoint>,
 }
 
-impl ReadFloor<'_> {
-    pub(super) fn of(&self, session: &str) -> u64 {
+impl ReadWatermarks<'_> {
+    pub(super) fn for_session(&self, session: &str) -> u64 {
         if self.by_owner.is_none() && self.point.is_none() {
             return self.lowest;
         }
         let owner = self.owners.owner_of(session);
         let of_owner = self.by_owner.and_then(|numbers| numbers.get(owner));
-        let of_cursor = self.point.map(|point| point.after(owner, session));
+        let of_cursor = self.point.map(|point| point.last_read_arrival(owner, session));
         of_owner.max(of_cursor).unwrap_or(0).max(self.lowest)
     }
 
     /// Returns how far the consumer has read the sessions of an owner, which may be one of an earlier process.
-    fn of_owner(&self, owner @ (key, core): OwnerId) -> u64 {
+    fn for_owner(&self, owner @ (key, core): OwnerId) -> u64 {
         let current = self.by_owner.filter(|_| key == self.owners.keys().0);
         let of_owner = current.and_then(|numbers| numbers.get(CoreId(core)));
-        let of_cursor = self.point.and_then(|point| point.entry_of(owner));
+        let of_cursor = self.point.and_then(|point| point.owner_entry(owner));
         of_owner.max(of_cursor).unwrap_or(0).max(self.lowest)
     }
 }
 
 /// Finds the losses above a consumer's arrival numbers.
-pub(super) struct ArrivalCheck<'a> {
+pub(super) struct LossCheck<'a> {
     pub(super) store: &'a dyn EventStore,
     pub(super) selection: &'a EventSelection<'a>,
-    pub(super) floor: ReadFloor<'a>,
+    pub(super) floor: ReadWatermarks<'a>,
 }
 
-type NamedFacts<'a> = Vec<(&'a Arc<str>, Option<SessionFacts>)>;
+type NamedSessionMetadata<'a> = Vec<(&'a Arc<str>, Option<SessionMetadata>)>;
 
-impl<'a> ArrivalCheck<'a> {
+impl<'a> LossCheck<'a> {
     /// Returns the watched sessions if they are named. Returns `None` if the filter names one that the token may not
     /// know of: a gap notice must not depend on that name, or it would confirm a guess.
-    fn named(&self) -> StoreResult<Option<NamedFacts<'a>>> {
-        let Some(names) = self.selection.named(usize::MAX) else { return Ok(None) };
+    fn named_sessions(&self) -> StoreResult<Option<NamedSessionMetadata<'a>>> {
+        let Some(names) = self.selection.named_sessions(usize::MAX) else { return Ok(None) };
         let (filter, mut named) = (self.selection.filter, Vec::with_capacity(names.len()));
         for name in names {
-            let facts = self.store.session(name)?;
+            let facts = self.store.session_metadata(name)?;
             let agent = facts.map_or(0, |facts| facts.marks.agent());
-            if filter.texts(Attribute::Session).is_some() && !may_know(filter, name, agent) {
+            if filter.texts(Attribute::Session).is_some() && !filter_reveals_session(filter, name, agent) {
                 return Ok(None);
             }
             named.push((name, facts));
@@ -113,28 +117,32 @@ impl<'a> ArrivalCheck<'a> {
     }
 
     /// Returns the highest arrival number that the consumer may have missed in a session that the store cannot name.
-    pub(super) fn unknown_loss(&self) -> StoreResult<Option<u64>> {
-        let LossHorizon { forgotten, unattributed, .. } = self.store.horizon();
+    pub(super) fn highest_unattributed_loss(&self) -> StoreResult<Option<u64>> {
+        let LossWatermarks { forgotten, unattributed, .. } = self.store.loss_watermarks();
         let highest = forgotten.max(unattributed);
         if highest <= self.floor.lowest {
             return Ok(None);
         }
         if unattributed <= self.floor.lowest
-            && !self.store.has_forgotten_unread(self.floor.lowest, &|owner| self.floor.of_owner(owner))?
+            && !self.store.may_have_lost_unread_events(self.floor.lowest, &|owner| self.floor.for_owner(owner))?
         {
             return Ok(None);
         }
-        let is_in_doubt = |(name, facts): &(&Arc<str>, Option<SessionFacts>)| {
-            let after = self.floor.of(name);
+        let is_in_doubt = |(name, facts): &(&Arc<str>, Option<SessionMetadata>)| {
+            let after = self.floor.for_session(name);
             unattributed > after || (forgotten > after && facts.is_none_or(|facts| facts.known_since > after))
         };
-        Ok(self.named()?.is_none_or(|named| named.iter().any(is_in_doubt)).then_some(highest))
+        Ok(self.named_sessions()?.is_none_or(|named| named.iter().any(is_in_doubt)).then_some(highest))
     }
 
     /// Visits the sessions that have lost an event which the consumer has not read, until `visit` returns false.
-    pub(super) fn known_losses(&self, visit: &mut dyn FnMut(&str, &SessionFacts) -> bool) -> StoreResult<()> {
-        let has_lost = |name: &str, facts: &SessionFacts| facts.marks.evicted_arrival() > self.floor.of(name);
-        if let Some(named) = self.named()? {
+    pub(super) fn visit_session_losses(
+        &self,
+        visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
+    ) -> StoreResult<()> {
+        let has_lost =
+            |name: &str, facts: &SessionMetadata| facts.marks.evicted_arrival() > self.floor.for_session(name);
+        if let Some(named) = self.named_sessions()? {
             let known = named.iter().filter_map(|(name, facts)| Some((name, facts.as_ref()?)));
             let _visited_all =
                 known.filter(|(name, facts)| has_lost(name, facts)).all(|(name, facts)| visit(name, facts));
@@ -145,15 +153,15 @@ impl<'a> ArrivalCheck<'a> {
             grants.restrict(&mut granted, &mut Capture::Full);
         }
         let granted = EventSelection { filter: &granted, ..self.selection.clone() };
-        self.store.losses(self.floor.lowest, &granted, &mut |name, facts| {
-            !has_lost(name, facts) || granted.until_of(name).is_none() || visit(name, facts)
+        self.store.visit_losses(self.floor.lowest, &granted, &mut |name, facts| {
+            !has_lost(name, facts) || granted.last_arrival_for_session(name).is_none() || visit(name, facts)
         })
     }
 
     pub(super) fn has_any_loss(&self) -> StoreResult<bool> {
-        let mut has_loss = self.unknown_loss()?.is_some();
+        let mut has_loss = self.highest_unattributed_loss()?.is_some();
         if !has_loss {
-            self.known_losses(&mut |_, _| {
+            self.visit_session_losses(&mut |_, _| {
                 has_loss = true;
                 false
             })?;

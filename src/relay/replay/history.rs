@@ -4,16 +4,18 @@
 
 use std::sync::Arc;
 
+use super::page_writer::ReplayPageWriter;
 use super::store::{
-    ANY_TIME, EventSelection, EventStore, KeyRange, KeyedItem, MatchSummary, SessionBatch, SessionNeed, StoreResult,
+    ANY_TIME, EventSelection, EventStore, KeyRange, MatchSummary, ScanItem, SessionBatch, SessionRequirement,
+    StoreResult,
 };
-use super::visibility::{excludes_type, may_know, reveals};
-use super::writer::ReplayPageWriter;
+use super::visibility::{excludes_type, filter_reveals_session, grants_reveal_session};
 use crate::relay::buffer::Marks;
 use crate::relay::event::Capture;
 use crate::relay::filter::Filter;
 use crate::relay::mail::history::{
-    EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary, add_item, render_event,
+    EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary, add_item_if_fits,
+    render_event,
 };
 use crate::wire::json::ObjectWriter;
 
@@ -23,7 +25,7 @@ const QUEUE_SESSIONS: usize = if cfg!(test) { 3 } else { 256 };
 const SESSION_COST: usize = 16;
 
 /// Continues a query until it is finished or has done the work of one page.
-pub(super) fn read(
+pub(super) fn continue_query(
     store: &dyn EventStore,
     work: &mut ReplayPageWriter<'_>,
     selection: EventSelection<'_>,
@@ -31,17 +33,17 @@ pub(super) fn read(
 ) -> StoreResult<()> {
     let selection = &EventSelection { times: query.times.clone(), ..selection };
     let HistoryQuery { ceiling, limit, bytes_max, .. } = *query;
-    let mut reading = HistoryReading { store, work, selection, ceiling, limit, bytes_max, found: &mut query.found };
+    let mut reading = HistoryReader { store, work, selection, ceiling, limit, bytes_max, found: &mut query.found };
     reading.found.is_finished = match &mut query.target {
         // No store holds the open questions.
         HistoryTarget::Nothing | HistoryTarget::Questions(_) => true,
-        HistoryTarget::Sessions(listing) => reading.sessions(listing)?,
-        HistoryTarget::Events(listing) => reading.events(listing)?,
+        HistoryTarget::Sessions(listing) => reading.list_sessions(listing)?,
+        HistoryTarget::Events(listing) => reading.list_events(listing)?,
     };
     Ok(())
 }
 
-struct HistoryReading<'a, 'w> {
+struct HistoryReader<'a, 'w> {
     store: &'a dyn EventStore,
     /// Counts the work. The results go to `found` instead of the page.
     work: &'a mut ReplayPageWriter<'w>,
@@ -52,35 +54,35 @@ struct HistoryReading<'a, 'w> {
     found: &'a mut HistoryItems,
 }
 
-impl HistoryReading<'_, '_> {
+impl HistoryReader<'_, '_> {
     /// Returns an event's text if the event belongs in the response.
-    fn matching<'e>(&mut self, item: KeyedItem<'e>) -> Option<&'e [u8]> {
-        self.work.charge_skipped(if let KeyedItem::Skipped(_, events) = item { events } else { 2 });
-        self.found.has_damage |= matches!(item, KeyedItem::Damaged(_));
+    fn text_if_matching<'e>(&mut self, item: ScanItem<'e>) -> Option<&'e [u8]> {
+        self.work.count_skipped_events(if let ScanItem::Skipped(_, events) = item { events } else { 2 });
+        self.found.has_damage |= matches!(item, ScanItem::Damaged(_));
         let EventSelection { filter, times, .. } = self.selection;
-        let KeyedItem::Event(stored) = item else { return None };
+        let ScanItem::Event(stored) = item else { return None };
         if excludes_type(filter, &stored) {
             return None;
         }
-        self.work.charge(stored.raw.len());
+        self.work.count_scanned_bytes(stored.raw.len());
         let event = self.work.parser().parse(stored.raw).ok()?;
         (filter.matches(&event) && times.contains(&event.time_ms())).then_some(stored.raw)
     }
 
     /// Returns a matching event without the content that the client must not receive.
-    fn render(&mut self, raw: &[u8]) -> Vec<u8> {
-        self.work.charge(raw.len());
+    fn render_redacted(&mut self, raw: &[u8]) -> Vec<u8> {
+        self.work.count_scanned_bytes(raw.len());
         let Ok(event) = self.work.parser().parse(raw) else { return b"null".to_vec() };
         render_event(&event, self.selection.filter, self.ceiling)
     }
 
     /// Continues a list of sessions. Returns whether it is finished.
-    fn sessions(&mut self, listing: &mut SessionListing) -> StoreResult<bool> {
+    fn list_sessions(&mut self, listing: &mut SessionListing) -> StoreResult<bool> {
         // A search can take a page's worth of time, so there is at most one in a call.
         if let (true, Some(before)) = (listing.queue.is_empty(), listing.before) {
             let count = QUEUE_SESSIONS.min(self.limit.max(16) + 1);
             SessionBatch { sessions: listing.queue, next: listing.before } =
-                self.store.newest(before, count, self.selection)?;
+                self.store.newest_sessions(before, count, self.selection)?;
             listing.queue.reverse();
         }
         while let Some((rank, name)) = listing.queue.last() {
@@ -88,7 +90,7 @@ impl HistoryReading<'_, '_> {
                 self.found.has_more = true;
                 return Ok(true);
             }
-            if self.work.is_full() || !self.summarize(name, &mut listing.summary)? {
+            if self.work.is_full() || !self.summarize_session(name, &mut listing.summary)? {
                 return Ok(false);
             }
             let summary = std::mem::take(&mut listing.summary);
@@ -98,9 +100,9 @@ impl HistoryReading<'_, '_> {
                 let mut entry = ObjectWriter::with_capacity(summary.first.len() + summary.latest.len() + 128);
                 entry.string("session", name);
                 entry.number("events", summary.count);
-                entry.raw("first", &self.render(&summary.first));
-                entry.raw("latest", &self.render(&summary.latest));
-                if !add_item(self.found, *rank, entry.finish(), self.bytes_max) {
+                entry.raw("first", &self.render_redacted(&summary.first));
+                entry.raw("latest", &self.render_redacted(&summary.latest));
+                if !add_item_if_fits(self.found, *rank, entry.finish(), self.bytes_max) {
                     return Ok(true);
                 }
             }
@@ -112,20 +114,20 @@ impl HistoryReading<'_, '_> {
     }
 
     /// Continues counting a session's matching events. Returns whether all have been examined.
-    fn summarize(&mut self, name: &str, summary: &mut SessionSummary) -> StoreResult<bool> {
+    fn summarize_session(&mut self, name: &str, summary: &mut SessionSummary) -> StoreResult<bool> {
         let (store, selection) = (self.store, self.selection);
-        self.work.charge_skipped(SESSION_COST);
+        self.work.count_skipped_events(SESSION_COST);
         let known = match summary.after {
-            None => store.summary(name, selection)?,
+            None => store.summarize_session(name, selection)?,
             // The session may have been erased since the last page.
-            Some(_) => store.session(name)?.is_none().then(MatchSummary::default),
+            Some(_) => store.session_metadata(name)?.is_none().then(MatchSummary::default),
         };
         if let Some(MatchSummary { count, first, latest }) = known {
             *summary = SessionSummary { after: None, count, first, latest };
             return Ok(true);
         }
-        store.by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
-            if let Some(raw) = self.matching(item) {
+        store.scan_by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
+            if let Some(raw) = self.text_if_matching(item) {
                 if summary.count == 0 {
                     summary.first = raw.to_vec();
                 }
@@ -138,34 +140,36 @@ impl HistoryReading<'_, '_> {
     }
 
     /// Continues a page of one session's events. Returns whether it is finished.
-    fn events(&mut self, listing: &mut EventListing) -> StoreResult<bool> {
+    fn list_events(&mut self, listing: &mut EventListing) -> StoreResult<bool> {
         let (store, selection, name) = (self.store, self.selection, Arc::clone(&listing.session));
         // Only a store that has the whole session knows which agent began it, and so who else may know of it.
-        let needs_only_position =
-            self.limit == 0 && (store.session(&name)?.is_none() || self.is_revealed(listing, &Marks::default()));
-        let need = if needs_only_position { SessionNeed::HighestPosition } else { SessionNeed::Events(None) };
-        let Some(marks) = store.open(&name, need)?.map(|facts| facts.marks) else { return Ok(true) };
+        let needs_only_position = self.limit == 0
+            && (store.session_metadata(&name)?.is_none() || self.is_named_by_grants(listing, &Marks::default()));
+        let need =
+            if needs_only_position { SessionRequirement::HighestPosition } else { SessionRequirement::Events(None) };
+        let Some(marks) = store.open_session(&name, need)?.map(|facts| facts.marks) else { return Ok(true) };
         if self.limit > 0 {
-            let is_at_start = store.by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
-                self.found.has_more = self.found.items.len() >= self.limit;
-                if self.found.has_more || self.work.is_full() {
-                    return false;
-                }
-                if let Some(raw) = self.matching(item) {
-                    let rendered = self.render(raw);
-                    if !add_item(self.found, 0, rendered, self.bytes_max) {
+            let is_at_start =
+                store.scan_by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
+                    self.found.has_more = self.found.items.len() >= self.limit;
+                    if self.found.has_more || self.work.is_full() {
                         return false;
                     }
-                    listing.oldest_item = Some(item.key());
-                }
-                listing.before = Some(item.key());
-                true
-            })?;
+                    if let Some(raw) = self.text_if_matching(item) {
+                        let rendered = self.render_redacted(raw);
+                        if !add_item_if_fits(self.found, 0, rendered, self.bytes_max) {
+                            return false;
+                        }
+                        listing.oldest_item = Some(item.key());
+                    }
+                    listing.before = Some(item.key());
+                    true
+                })?;
             if !is_at_start && !self.found.has_more {
                 return Ok(false);
             }
         }
-        if !self.found.items.is_empty() || self.may_describe(listing, &marks)? {
+        if !self.found.items.is_empty() || self.may_reveal_session(listing, &marks)? {
             listing.last = marks.highest_admitted();
             listing.evicted = self.limit > 0 && !self.found.has_more && marks.has_evicted();
         } else {
@@ -176,19 +180,22 @@ impl HistoryReading<'_, '_> {
     }
 
     /// Returns whether the client's grants name the session or the agent that began it.
-    fn is_revealed(&self, listing: &EventListing, marks: &Marks) -> bool {
-        may_know(self.selection.filter, &listing.session, marks.agent())
-            || listing.publish.as_ref().is_some_and(|grants| reveals(grants, &listing.session, marks.agent()))
+    fn is_named_by_grants(&self, listing: &EventListing, marks: &Marks) -> bool {
+        filter_reveals_session(self.selection.filter, &listing.session, marks.agent())
+            || listing
+                .publish
+                .as_ref()
+                .is_some_and(|grants| grants_reveal_session(grants, &listing.session, marks.agent()))
     }
 
     /// Returns whether the client may know that a session exists, although no event of it is in the page.
-    fn may_describe(&mut self, listing: &EventListing, marks: &Marks) -> StoreResult<bool> {
+    fn may_reveal_session(&mut self, listing: &EventListing, marks: &Marks) -> StoreResult<bool> {
         let (filter, publish) = (self.selection.filter, listing.publish.as_ref());
-        let mut is_allowed = self.is_revealed(listing, marks);
+        let mut is_allowed = self.is_named_by_grants(listing, marks);
         if !is_allowed {
             let all = EventSelection { filter: &Filter::everything(), times: ANY_TIME, ..*self.selection };
-            self.store.by_position(&listing.session, KeyRange::Before(None), &all, &mut |item| {
-                let KeyedItem::Event(stored) = item else { return true };
+            self.store.scan_by_position(&listing.session, KeyRange::Before(None), &all, &mut |item| {
+                let ScanItem::Event(stored) = item else { return true };
                 let mut grants = filter.grants().into_iter().chain(publish);
                 is_allowed = stored.position.is_some()
                     && self

@@ -6,14 +6,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::store::{
-    ANY_TIME, ArrivalVisitor, EventSelection, EventStore, KeyRange, KeyedItem, LossHorizon, MatchSummary, SessionBatch,
-    SessionFacts, SessionNeed, StoreMiss, StoreResult, WalkStep,
+    ANY_TIME, ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep,
+    ScanItem, SessionBatch, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
 };
 use crate::relay::buffer::ScanOrder;
 use crate::relay::cursor::OwnerId;
-use crate::relay::directory::{Directory, Kept};
-use crate::relay::filter::partial::{GroupMatch, KnownAttributes};
-use crate::relay::mail::walk::{ArrivalMerge, RecencyWalk};
+use crate::relay::directory::{BufferOrTombstone, Directory};
+use crate::relay::filter::group_match::{GroupMatch, KnownAttributes};
+use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 
 /// The unwanted sessions that a walk skips for one page.
 const SKIPPED_SESSIONS_MAX: usize = if cfg!(test) { 2 } else { 1024 };
@@ -24,72 +24,75 @@ pub(super) struct MemoryStore<'a> {
     /// published again, and names each session that has lost events.
     pub(super) replaces_live: bool,
     /// Decides whether memory may serve a session.
-    pub(super) may_serve: &'a dyn Fn(&str, SessionNeed) -> bool,
+    pub(super) may_serve: &'a dyn Fn(&str, SessionRequirement) -> bool,
 }
 
-pub(super) fn facts_of(directory: &Directory, kept: &Kept<'_>) -> SessionFacts {
+pub(super) fn session_metadata_from_entry(directory: &Directory, kept: &BufferOrTombstone<'_>) -> SessionMetadata {
     let marks = *kept.marks();
     let (earliest, first_arrival, rank) = match kept {
-        Kept::Held(session, buffer) => (buffer.earliest(), buffer.first_arrival(), directory.tick(*session)),
-        Kept::Gone(_) => (marks.earliest_to_come(), None, 0),
+        BufferOrTombstone::Held(session, buffer) => {
+            (buffer.earliest(), buffer.first_arrival(), directory.tick(*session))
+        }
+        BufferOrTombstone::Gone(_) => (marks.next_expected_position(), None, 0),
     };
     let evicted = Some(marks.evicted_arrival()).filter(|arrival| *arrival > 0);
     let known_since = first_arrival.into_iter().chain(evicted).min().unwrap_or(u64::MAX);
-    SessionFacts { marks, earliest, known_since, rank, has_uncertain_end: false }
+    SessionMetadata { marks, earliest, known_since, rank, has_uncertain_end: false }
 }
 
 impl EventStore for MemoryStore<'_> {
-    fn horizon(&self) -> LossHorizon {
+    fn loss_watermarks(&self) -> LossWatermarks {
         let directory = self.directory;
-        LossHorizon {
+        LossWatermarks {
             removed: directory.newest_arrival(),
             forgotten: directory.forgotten_arrival(),
-            ..LossHorizon::default()
+            ..LossWatermarks::default()
         }
     }
 
-    fn has_forgotten_unread(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {
-        Ok(self.directory.forgotten().has_unread(lowest, read_until))
+    fn may_have_lost_unread_events(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {
+        Ok(self.directory.forgotten_events().has_unread(lowest, read_until))
     }
 
-    fn session(&self, name: &str) -> StoreResult<Option<SessionFacts>> {
-        Ok(self.directory.find_kept(name).map(|kept| facts_of(self.directory, &kept)))
+    fn session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
+        Ok(self.directory.find_buffer_or_tombstone(name).map(|kept| session_metadata_from_entry(self.directory, &kept)))
     }
 
-    fn open(&self, name: &str, need: SessionNeed) -> StoreResult<Option<SessionFacts>> {
-        if (self.may_serve)(name, need) { self.session(name) } else { Err(StoreMiss) }
+    fn open_session(&self, name: &str, need: SessionRequirement) -> StoreResult<Option<SessionMetadata>> {
+        if (self.may_serve)(name, need) { self.session_metadata(name) } else { Err(StoreUnavailable) }
     }
 
-    fn losses(
+    fn visit_losses(
         &self,
         after: u64,
         _: &EventSelection<'_>,
-        visit: &mut dyn FnMut(&str, &SessionFacts) -> bool,
+        visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
     ) -> StoreResult<()> {
-        let mut lossy =
-            self.changed(after, Bound::Unbounded).filter(|(_, kept)| kept.marks().evicted_arrival() > after);
-        let _visited_all = lossy.all(|(name, kept)| visit(name, &facts_of(self.directory, &kept)));
+        let mut lossy = self
+            .sessions_changed_after(after, Bound::Unbounded)
+            .filter(|(_, kept)| kept.marks().evicted_arrival() > after);
+        let _visited_all = lossy.all(|(name, kept)| visit(name, &session_metadata_from_entry(self.directory, &kept)));
         Ok(())
     }
 
-    fn by_position(
+    fn scan_by_position(
         &self,
         name: &str,
         range: KeyRange,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(KeyedItem<'_>) -> bool,
+        visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
     ) -> StoreResult<bool> {
-        let Some((session, until)) = self.directory.session(name).zip(selection.until_of(name)) else {
+        let Some((session, until)) = self.directory.session(name).zip(selection.last_arrival_for_session(name)) else {
             return Ok(true);
         };
         let order = match range {
             KeyRange::After(key) => ScanOrder::After(key),
             KeyRange::Before(key) => ScanOrder::Before(key),
         };
-        Ok(self.directory.scan(session, order, &mut |event| event.arrival > until || visit(KeyedItem::Event(event))))
+        Ok(self.directory.scan(session, order, &mut |event| event.arrival > until || visit(ScanItem::Event(event))))
     }
 
-    fn by_arrival(
+    fn scan_by_arrival(
         &self,
         after: u64,
         selection: &EventSelection<'_>,
@@ -100,10 +103,10 @@ impl EventStore for MemoryStore<'_> {
         Ok(())
     }
 
-    fn is_in_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
-        let wanted = self.candidates(selection, 0, Bound::Unbounded).filter_map(|(name, kept)| match kept {
-            Kept::Held(_, buffer) => Some(buffer).filter(|_| selection.filter.admits_session(name)),
-            Kept::Gone(_) => None,
+    fn arrived_in_position_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
+        let wanted = self.candidate_sessions(selection, 0, Bound::Unbounded).filter_map(|(name, kept)| match kept {
+            BufferOrTombstone::Held(_, buffer) => Some(buffer).filter(|_| selection.filter.admits_session(name)),
+            BufferOrTombstone::Gone(_) => None,
         });
         // Only a single merge can tell earlier evictions from those during the replay, and only if they arrived first.
         Ok(wanted.enumerate().all(|(count, buffer)| {
@@ -113,38 +116,46 @@ impl EventStore for MemoryStore<'_> {
         }))
     }
 
-    fn next_oldest(&self, walk: &mut RecencyWalk, selection: &EventSelection<'_>) -> StoreResult<WalkStep> {
-        let (until, mut skipped) = (selection.until(), 0);
+    fn next_oldest_session(
+        &self,
+        walk: &mut RecencyScan,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<RecencyScanStep> {
+        let (until, mut skipped) = (selection.last_wanted_arrival(), 0);
         // A session in a reused slot began after the walk, so it has no wanted event.
-        for (tick, slot, name, buffer) in self.directory.oldest_from(walk.rank, walk.slot) {
+        for (tick, slot, name, buffer) in self.directory.oldest_first_from(walk.rank, walk.slot) {
             if !walk.visited.insert(slot) {
                 continue;
             }
             (walk.rank, walk.slot) = (tick, slot);
             if selection.filter.admits_session(name) && buffer.first_arrival().is_some_and(|first| first <= until) {
-                return Ok(WalkStep::Session((tick, Arc::clone(name))));
+                return Ok(RecencyScanStep::Session((tick, Arc::clone(name))));
             }
             skipped += 1;
             if skipped == SKIPPED_SESSIONS_MAX {
-                return Ok(WalkStep::Paused);
+                return Ok(RecencyScanStep::Paused);
             }
         }
-        Ok(WalkStep::End)
+        Ok(RecencyScanStep::End)
     }
 
-    fn newest(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
-        let wanted =
-            self.directory.ranked().filter(|(rank, name)| *rank < before && selection.filter.admits_session(name));
+    fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
+        let wanted = self
+            .directory
+            .names_newest_first()
+            .filter(|(rank, name)| *rank < before && selection.filter.admits_session(name));
         let sessions: Vec<_> = wanted.take(count).map(|(rank, name)| (rank, Arc::clone(name))).collect();
         let next = sessions.last().filter(|_| sessions.len() == count).map(|(rank, _)| *rank);
         Ok(SessionBatch { sessions, next })
     }
 
-    fn summary(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
-        let Some(Kept::Held(session, buffer)) = self.directory.find_kept(name) else { return Ok(None) };
+    fn summarize_session(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
+        let Some(BufferOrTombstone::Held(session, buffer)) = self.directory.find_buffer_or_tombstone(name) else {
+            return Ok(None);
+        };
         let known = KnownAttributes { session: Some(name), ..KnownAttributes::default() };
         let takes_all = selection.times == ANY_TIME
-            && buffer.last_arrival() <= selection.until()
+            && buffer.last_arrival() <= selection.last_wanted_arrival()
             && selection.filter.matches_group(known) == GroupMatch::All;
         let end = |order| {
             let mut raw = Vec::new();

@@ -7,33 +7,33 @@
 //! Neither an owner nor a store keeps state for a read. The consumer's core sends a [`ReadProgress`] with each request
 //! and gets it back advanced. A replay has two phases:
 //!
-//! 1. It reads the events from before the subscription: by position (`sessions.rs`) or, for a cursor, by arrival.
+//! 1. It reads the events from before the subscription: by position (`session_order.rs`) or, for a cursor, by arrival.
 //!    `from=all`, and a cursor that needs the archive, do this for all owners in one *joint* read.
-//! 2. On each owner, it reads later events in rounds (`arrivals.rs`), until none has arrived since the last round. The
+//! 2. On each owner, it reads later events in rounds (`arrival_order.rs`), until none has arrived since the last round. The
 //!    owner itself reads that last page, which travels in the same FIFO queue as live events. The switch to live
 //!    delivery therefore leaves no gap.
 //!
 //! A page is limited by the bytes examined, not by those that match, so a read cannot block a thread.
 
-mod arrivals;
+mod arrival_order;
 mod gap;
 mod history;
 mod memory;
+mod page_writer;
 pub(crate) mod router;
-mod sessions;
+mod session_order;
 pub(crate) mod store;
 #[cfg(test)]
 mod tests;
 pub(crate) mod visibility;
-mod writer;
 
 use crate::engine::service::CoreId;
 use crate::relay::event::Parser;
-use crate::relay::mail::page::{Page, PageItem, PageRequest, PageRequester};
-use crate::relay::mail::progress::{ArrivalRound, GapNotices, PageSource, ReadProgress, ReplayPhase};
+use crate::relay::mail::read_progress::{ArrivalRound, GapNoticeMode, PageSource, ReadProgress, ReplayPhase};
+use crate::relay::mail::replay_page::{Page, PageItem, PageRequest, PageRequester};
 use crate::relay::shared::Shared;
+use page_writer::ReplayPageWriter;
 use store::{ANY_TIME, EventSelection, EventStore, ReadScope, StoreResult};
-use writer::ReplayPageWriter;
 
 /// What it means if a store lacks an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +89,7 @@ impl PageReader<'_> {
     fn read(self, parser: &mut Parser, request: PageRequest) -> ReadOutcome {
         let PageRequest { requester, filter, mut progress, memory } = request;
         let mut writer = ReplayPageWriter::new(parser, &filter, progress.notices, memory, self.shared);
-        let end = self.fill(&mut writer, &mut progress);
+        let end = self.fill_page(&mut writer, &mut progress);
         let (memory, scanned) = writer.finish();
         let next = match end {
             Ok(PhaseStep::Continue | PhaseStep::EndPage) => Some(progress),
@@ -101,13 +101,13 @@ impl PageReader<'_> {
     }
 
     /// Reads until the page ends or the last phase is finished.
-    fn fill(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
+    fn fill_page(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
         // After a round of several pages, the reader gives the other owners a turn.
-        let yields = progress.notices == GapNotices::ForCursor && !progress.is_between_rounds();
+        let yields = progress.notices == GapNoticeMode::ForCursor && !progress.is_between_rounds();
         loop {
-            let mut step = self.step(writer, progress)?;
+            let mut step = self.step_phase(writer, progress)?;
             if step == PhaseStep::Finished {
-                if progress.notices == GapNotices::ForCursor {
+                if progress.notices == GapNoticeMode::ForCursor {
                     writer.push(PageItem::Covered(progress.until));
                 }
                 let is_archive = self.role == StoreRole::Archive;
@@ -122,13 +122,13 @@ impl PageReader<'_> {
         }
     }
 
-    fn step(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
+    fn step_phase(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
         let ReadProgress { phase, until, joint, source, .. } = progress;
         let scope = joint.as_ref().map_or(ReadScope::Owner(self.owner, *until), |range| ReadScope::Joint(&range.until));
         let selection = EventSelection { filter: writer.filter(), owners: &self.shared.owners, scope, times: ANY_TIME };
         match phase {
-            ReplayPhase::Positions { asked, at } => self.read_positions(writer, &selection, asked, at, source),
-            ReplayPhase::Sessions(walk) if !self.can_walk(&selection) => {
+            ReplayPhase::Positions { asked, at } => self.read_requested_session(writer, &selection, asked, at, source),
+            ReplayPhase::Sessions(walk) if !self.can_scan_by_recency(&selection) => {
                 // A walk that has begun would skip sessions, and a change of order would repeat some.
                 if walk.owners.iter().any(|own| own.walk.rank > 0) {
                     return Ok(PhaseStep::Reconnect);
@@ -142,11 +142,11 @@ impl PageReader<'_> {
                     *phase = ReplayPhase::Sessions(Box::default());
                     return Ok(PhaseStep::Continue);
                 }
-                self.read_round(writer, &selection, round, joint.as_deref())
+                self.read_arrival_round(writer, &selection, round, joint.as_deref())
             }
             // The page carries the query back, finished or not.
             ReplayPhase::History(query) => {
-                history::read(self.store, writer, selection, query).map(|()| PhaseStep::EndPage)
+                history::continue_query(self.store, writer, selection, query).map(|()| PhaseStep::EndPage)
             }
         }
     }

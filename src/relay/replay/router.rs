@@ -2,18 +2,18 @@
 
 use std::cell::Cell;
 
-use super::gap::{ArrivalCheck, ReadFloor};
-use super::memory::{MemoryStore, facts_of};
-use super::store::{ANY_TIME, EventSelection, ReadScope, SessionNeed};
+use super::gap::{LossCheck, ReadWatermarks};
+use super::memory::{MemoryStore, session_metadata_from_entry};
+use super::store::{ANY_TIME, EventSelection, ReadScope, SessionRequirement};
 use super::{PageReader, ReadOutcome, StoreRole};
 use crate::engine::service::CoreId;
 use crate::relay::buffer::SessionBuffer;
 use crate::relay::cursor::{GapReason, ResumePoint};
-use crate::relay::directory::{Directory, Kept};
+use crate::relay::directory::{BufferOrTombstone, Directory};
 use crate::relay::event::{Parser, Position};
 use crate::relay::filter::Filter;
-use crate::relay::mail::page::{CachedSession, PageItem, PageRequest};
-use crate::relay::mail::progress::{GapNotices, PageSource};
+use crate::relay::mail::read_progress::{GapNoticeMode, PageSource};
+use crate::relay::mail::replay_page::{CachedSession, PageItem, PageRequest};
 use crate::relay::shared::Shared;
 
 /// Whether memory has what a read needs of a session.
@@ -58,11 +58,11 @@ impl PageRouter<'_> {
             }
             let state = self.cache_state(name, need, source);
             if state != CacheState::Complete {
-                cached.set(self.describe(name, state));
+                cached.set(self.describe_cached_session(name, state));
             }
             state == CacheState::Complete
         };
-        let replaces_live = progress.notices != GapNotices::ForCursor;
+        let replaces_live = progress.notices != GapNoticeMode::ForCursor;
         let store = MemoryStore { directory: self.directory, replaces_live, may_serve: &may_serve };
         let Self { shared, owner, newest, .. } = self;
         let mut outcome = PageReader { store: &store, role, shared, owner, newest }.read(parser, request);
@@ -72,40 +72,42 @@ impl PageRouter<'_> {
         (outcome, cached.get())
     }
 
-    fn cache_state(self, name: &str, need: SessionNeed, source: PageSource) -> CacheState {
+    fn cache_state(self, name: &str, need: SessionRequirement, source: PageSource) -> CacheState {
         let remembers_all = self.directory.forgotten_arrival() == 0;
-        let Some(kept) = self.directory.find_kept(name) else {
+        let Some(kept) = self.directory.find_buffer_or_tombstone(name) else {
             return if remembers_all { CacheState::Complete } else { CacheState::Incomplete };
         };
         let marks = kept.marks();
         let (from, has_lost) = match need {
-            SessionNeed::Events(Some(from)) => (Some(from), marks.evicted_after(from, None)),
-            SessionNeed::Events(None) | SessionNeed::Rank => (None, marks.has_evicted()),
-            SessionNeed::HighestPosition => (marks.highest_admitted(), matches!(kept, Kept::Gone(_))),
+            SessionRequirement::Events(Some(from)) => (Some(from), marks.has_evicted_needed_event(from, None)),
+            SessionRequirement::Events(None) | SessionRequirement::Rank => (None, marks.has_evicted()),
+            SessionRequirement::HighestPosition => {
+                (marks.highest_admitted(), matches!(kept, BufferOrTombstone::Gone(_)))
+            }
         };
         if has_lost {
             return CacheState::Incomplete;
         }
-        let is_confirmed =
-            matches!(source, PageSource::Confirmed(at) if facts_of(self.directory, &kept).known_since <= at);
-        let reaches_back =
-            || matches!((&kept, from), (Kept::Held(_, buffer), Some(from)) if self.reaches(buffer, from));
+        let is_confirmed = matches!(source, PageSource::Confirmed(at) if session_metadata_from_entry(self.directory, &kept).known_since <= at);
+        let reaches_back = || matches!((&kept, from), (BufferOrTombstone::Held(_, buffer), Some(from)) if self.buffer_reaches_back_to(buffer, from));
         if remembers_all || is_confirmed || reaches_back() { CacheState::Complete } else { CacheState::Unconfirmed }
     }
 
     /// Returns whether a buffer has an event at or below `from`, and no earlier event can sort after that one.
-    fn reaches(self, buffer: &SessionBuffer, from: Position) -> bool {
+    fn buffer_reaches_back_to(self, buffer: &SessionBuffer, from: Position) -> bool {
         // Without a buffered position, the earliest is the one to come, which says nothing about the archive.
         let lowest = buffer.earliest().filter(|earliest| Some(*earliest) <= buffer.marks().highest_admitted());
         lowest.is_some_and(|lowest| lowest <= from) && buffer.first_arrival() > self.archive_disorder
     }
 
-    fn describe(self, name: &str, state: CacheState) -> Option<CachedSession> {
-        let kept @ Kept::Held(_, buffer) = self.directory.find_kept(name)? else { return None };
+    fn describe_cached_session(self, name: &str, state: CacheState) -> Option<CachedSession> {
+        let kept @ BufferOrTombstone::Held(_, buffer) = self.directory.find_buffer_or_tombstone(name)? else {
+            return None;
+        };
         Some(CachedSession {
             marks: *buffer.marks(),
             earliest: buffer.earliest(),
-            known_since: facts_of(self.directory, &kept).known_since,
+            known_since: session_metadata_from_entry(self.directory, &kept).known_since,
             last_arrival: buffer.last_arrival(),
             needs_confirmation: state == CacheState::Unconfirmed,
         })
@@ -115,9 +117,10 @@ impl PageRouter<'_> {
     /// has everything that the consumer has missed.
     pub(crate) fn check_cursor(self, filter: &Filter, point: &ResumePoint) -> Option<PageItem> {
         let (directory, owners) = (self.directory, &self.shared.owners);
-        let (lowest, highest) = point.range(self.owner);
+        let (lowest, highest) = point.last_read_range(self.owner);
         // A cursor's only entry can be another owner's, and ahead of a batch that this owner is still storing.
-        if highest > self.newest && owners.every_core().all(|owner| highest > self.shared.status(owner).arrival()) {
+        if highest > self.newest && owners.every_core().all(|owner| highest > self.shared.owner_status(owner).arrival())
+        {
             return Some(PageItem::Gap(GapReason::UnknownCursor));
         }
         if directory.newest_arrival() <= lowest {
@@ -126,13 +129,14 @@ impl PageRouter<'_> {
         let store = MemoryStore { directory, replaces_live: false, may_serve: &|_, _| true };
         let selection =
             EventSelection { filter, owners, scope: ReadScope::Owner(self.owner, self.newest), times: ANY_TIME };
-        let floor = ReadFloor { owners, lowest, by_owner: None, point: Some(point) };
-        if (ArrivalCheck { store: &store, selection: &selection, floor }).has_any_loss() != Ok(false) {
+        let floor = ReadWatermarks { owners, lowest, by_owner: None, point: Some(point) };
+        if (LossCheck { store: &store, selection: &selection, floor }).has_any_loss() != Ok(false) {
             let has_archive = self.archive_disorder.is_some();
             return Some(if has_archive { PageItem::Uncached } else { PageItem::Gap(GapReason::Evicted) });
         }
-        let has_newer = |name: &str| matches!(directory.find_kept(name), Some(Kept::Held(_, buffer)) if buffer.last_arrival() > floor.of(name));
-        let is_up_to_date = selection.named(usize::MAX).is_some_and(|names| !names.iter().any(|name| has_newer(name)));
+        let has_newer = |name: &str| matches!(directory.find_buffer_or_tombstone(name), Some(BufferOrTombstone::Held(_, buffer)) if buffer.last_arrival() > floor.for_session(name));
+        let is_up_to_date =
+            selection.named_sessions(usize::MAX).is_some_and(|names| !names.iter().any(|name| has_newer(name)));
         is_up_to_date.then_some(PageItem::Covered(self.newest))
     }
 }

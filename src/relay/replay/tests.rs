@@ -12,23 +12,23 @@ use crate::relay::directory::Directory;
 use crate::relay::event::{Fingerprinter, Outline, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
-use crate::relay::mail::page::PageMemory;
+use crate::relay::mail::replay_page::PageBuffers;
 
 /// An event that fills a page.
 static EVENT: [u8; 64 << 10] = [b' '; 64 << 10];
 
 /// A directory and the progress of a reader that is catching up with it.
-struct CatchingUp {
+struct CatchUpFixture {
     directory: Directory,
     arrival: u64,
     progress: Option<ReadProgress>,
 }
 
-impl CatchingUp {
-    fn with(writes: &[&str]) -> Self {
+impl CatchUpFixture {
+    fn with_writes(writes: &[&str]) -> Self {
         let directory = Directory::new(SegmentPool::new(PoolBudget::new(8 << 20)), 100, 1);
         let phase = ReplayPhase::Positions { asked: VecDeque::new(), at: None };
-        let progress = Some(ReadProgress::new(phase, 0, GapNotices::BySession, true));
+        let progress = Some(ReadProgress::new(phase, 0, GapNoticeMode::BySession, true));
         let mut catching_up = Self { directory, arrival: 0, progress };
         writes.iter().for_each(|name| catching_up.write(name));
         catching_up
@@ -48,11 +48,11 @@ impl CatchingUp {
     }
 
     /// Summarizes the next page: `a3` is the event of session `a` with arrival number 3, and `a!` is a gap in `a`.
-    fn page(&mut self) -> String {
+    fn summarize_next_page(&mut self) -> String {
         let requester = PageRequester::Subscription(SubRef { slot: 0, generation: 0 });
         let filter = Arc::new(Filter::everything());
         let progress = self.progress.take().unwrap();
-        let request = PageRequest { requester, filter, progress, memory: PageMemory::default() };
+        let request = PageRequest { requester, filter, progress, memory: PageBuffers::default() };
         let mut parser = Parser::new(Fingerprinter::new());
         let (shared, directory) = (&Shared::new(Limits::default(), 1, false), &self.directory);
         let router = PageRouter { shared, owner: CoreId(0), directory, newest: self.arrival, archive_disorder: None };
@@ -74,10 +74,10 @@ impl CatchingUp {
     }
 
     /// Summarizes all remaining pages.
-    fn rest(&mut self) -> String {
+    fn summarize_remaining_pages(&mut self) -> String {
         let mut told = Vec::new();
         while self.progress.is_some() {
-            told.push(self.page());
+            told.push(self.summarize_next_page());
         }
         told.retain(|page| !page.is_empty());
         told.join(" ")
@@ -86,44 +86,44 @@ impl CatchingUp {
 
 #[test]
 fn a_session_evicted_after_its_replay_causes_no_gap() {
-    let mut catching_up = CatchingUp::with(&["a", "b", "c"]);
-    assert_eq!(catching_up.page(), "a1");
+    let mut catching_up = CatchUpFixture::with_writes(&["a", "b", "c"]);
+    assert_eq!(catching_up.summarize_next_page(), "a1");
     catching_up.evict("a");
-    assert_eq!(catching_up.page(), "b2");
+    assert_eq!(catching_up.summarize_next_page(), "b2");
     catching_up.evict("b");
     catching_up.write("b");
-    assert_eq!(catching_up.rest(), "c3 b4");
+    assert_eq!(catching_up.summarize_remaining_pages(), "c3 b4");
 }
 
 #[test]
 fn a_session_evicted_before_its_replay_causes_a_gap() {
-    let mut catching_up = CatchingUp::with(&["a", "b", "c", "d"]);
-    assert_eq!(catching_up.page(), "a1");
+    let mut catching_up = CatchUpFixture::with_writes(&["a", "b", "c", "d"]);
+    assert_eq!(catching_up.summarize_next_page(), "a1");
     catching_up.evict("b");
     catching_up.evict("c");
     catching_up.write("c");
-    assert_eq!(catching_up.rest(), "b! c! d4 c5");
+    assert_eq!(catching_up.summarize_remaining_pages(), "b! c! d4 c5");
 }
 
 #[test]
 fn a_session_evicted_during_its_replay_causes_a_gap() {
     for comes_back in [false, true] {
-        let mut catching_up = CatchingUp::with(&["b", "b", "c"]);
-        assert_eq!(catching_up.page(), "b1");
+        let mut catching_up = CatchUpFixture::with_writes(&["b", "b", "c"]);
+        assert_eq!(catching_up.summarize_next_page(), "b1");
         catching_up.evict("b");
         if comes_back {
             catching_up.write("b");
         }
-        let rest = catching_up.rest();
+        let rest = catching_up.summarize_remaining_pages();
         assert_eq!(rest, if comes_back { "b! c3 b4" } else { "b! c3" });
     }
 }
 
 #[test]
-fn an_event_evicted_between_rounds_causes_a_gap_in_the_next() {
-    let mut catching_up = CatchingUp::with(&["a", "b"]);
-    assert_eq!(catching_up.page(), "a1");
+fn an_event_evicted_between_replay_rounds_causes_a_gap_in_the_next_round() {
+    let mut catching_up = CatchUpFixture::with_writes(&["a", "b"]);
+    assert_eq!(catching_up.summarize_next_page(), "a1");
     catching_up.write("a");
     catching_up.evict("a");
-    assert_eq!(catching_up.rest(), "b2 a!");
+    assert_eq!(catching_up.summarize_remaining_pages(), "b2 a!");
 }

@@ -59,7 +59,7 @@ impl Default for OwnerStatus {
 }
 
 impl OwnerStatus {
-    pub(super) fn set_oldest(&self, tick: Option<u64>) {
+    pub(super) fn set_oldest_tick(&self, tick: Option<u64>) {
         let tick = tick.unwrap_or(NO_SESSION);
         // Most events leave the tick unchanged, and a store would take the cache line from the cores that read it.
         if self.oldest.load(Ordering::Relaxed) != tick {
@@ -67,7 +67,7 @@ impl OwnerStatus {
         }
     }
 
-    pub(super) fn oldest(&self) -> Option<u64> {
+    pub(super) fn oldest_tick(&self) -> Option<u64> {
         Some(self.oldest.load(Ordering::Acquire)).filter(|tick| *tick != NO_SESSION)
     }
 
@@ -110,8 +110,8 @@ mod tests {
     #[test]
     fn progress_is_withheld_from_a_core_with_undelivered_events() {
         let status = OwnerStatus::default();
-        status.publish_batch(5, CoreMask::of(CoreId(1)));
-        status.publish_batch(8, CoreMask::of(CoreId(2)));
+        status.publish_batch(5, CoreMask::single(CoreId(1)));
+        status.publish_batch(8, CoreMask::single(CoreId(2)));
         status.publish_arrival(20);
         let progress = Some(OwnerProgress { arrival: 20, newest_event: 8 });
         assert_eq!([0, 5].map(|delivered| status.progress_for(CoreId(1), delivered)), [None, progress]);

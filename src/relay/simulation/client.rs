@@ -55,7 +55,7 @@ pub(super) struct PublishedEvent {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum ModelStart {
     Now,
     All,
     /// Session indexes and `seq` values.
@@ -63,10 +63,10 @@ pub(super) enum Start {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Sub {
+pub(super) struct ModelSubscription {
     pub(super) id: String,
     pub(super) want: ModelFilter,
-    pub(super) start: Start,
+    pub(super) start: ModelStart,
     pub(super) live: bool,
     pub(super) asked: usize,
     /// The step and the log index at which the confirmation arrived.
@@ -75,7 +75,7 @@ pub(super) struct Sub {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Item {
+pub(super) enum ReceivedItem {
     Event(usize),
     Subscribed(String),
     Exhausted { sub: String, session: usize },
@@ -91,8 +91,8 @@ pub(super) struct Client {
     pub(super) at: SimConn,
     pub(super) socket: bool,
     pub(super) alive: bool,
-    pub(super) subs: Vec<Sub>,
-    pub(super) log: Vec<Item>,
+    pub(super) subs: Vec<ModelSubscription>,
+    pub(super) log: Vec<ReceivedItem>,
     pub(super) rest: Vec<u8>,
     pub(super) next_sub: usize,
 }
@@ -107,15 +107,15 @@ impl Client {
         self.rest.extend_from_slice(bytes);
         let rest = std::mem::take(&mut self.rest);
         let mut at = 0;
-        while let Some(len) = if self.socket { frame_len(&rest[at..]) } else { chunk(&rest[at..]) }
+        while let Some(len) = if self.socket { frame_len(&rest[at..]) } else { next_chunk_len(&rest[at..]) }
             && at + len <= rest.len()
         {
             let message = &rest[at..at + len];
             at += len;
-            let item = if self.socket { frame_item(message, sent) } else { comment_item(message, sent) };
+            let item = if self.socket { parse_frame(message, sent) } else { parse_sse_comment(message, sent) };
             let place = self.log.len();
             let answered = match &item {
-                Item::Subscribed(id) => self.subs.iter_mut().find(|sub| sub.id == *id && !sub.ended),
+                ReceivedItem::Subscribed(id) => self.subs.iter_mut().find(|sub| sub.id == *id && !sub.ended),
                 _ => None,
             };
             if let Some(sub) = answered {
@@ -127,52 +127,54 @@ impl Client {
         self.rest = rest[at..].to_vec();
     }
 
-    pub(super) fn events(&self) -> impl Iterator<Item = usize> {
-        self.log.iter().filter_map(|item| if let Item::Event(event) = item { Some(*event) } else { None })
+    pub(super) fn received_events(&self) -> impl Iterator<Item = usize> {
+        self.log.iter().filter_map(|item| if let ReceivedItem::Event(event) = item { Some(*event) } else { None })
     }
 
-    pub(super) fn announced(&self) -> usize {
-        self.log.iter().map(|item| if let Item::Dropped(count) = item { *count } else { 0 }).sum()
+    pub(super) fn reported_drop_count(&self) -> usize {
+        self.log.iter().map(|item| if let ReceivedItem::Dropped(count) = item { *count } else { 0 }).sum()
     }
 }
 
 /// Returns the length of the next HTTP chunk, including its framing.
-fn chunk(bytes: &[u8]) -> Option<usize> {
+fn next_chunk_len(bytes: &[u8]) -> Option<usize> {
     crate::wire::http1::chunk::chunk_len(bytes)
 }
 
-fn event_item(data: &str, sent: &[PublishedEvent]) -> Item {
+fn parse_event(data: &str, sent: &[PublishedEvent]) -> ReceivedItem {
     let id = data.split(r#""id":"e"#).nth(1).and_then(|rest| rest.split('"').next()).unwrap();
     let event: usize = id.parse().unwrap();
     assert_eq!(data, sent[event].raw, "the event should arrive unchanged");
-    Item::Event(event)
+    ReceivedItem::Event(event)
 }
 
-fn session_of(name: &str) -> usize {
+fn session_index(name: &str) -> usize {
     name.trim_start_matches('s').parse().unwrap()
 }
 
-fn comment_item(chunk: &[u8], sent: &[PublishedEvent]) -> Item {
+fn parse_sse_comment(chunk: &[u8], sent: &[PublishedEvent]) -> ReceivedItem {
     let text = std::str::from_utf8(chunk).unwrap();
     let content = text.split_once("\r\n").unwrap().1.strip_suffix("\r\n").unwrap();
     if let Some((_, data)) = content.split_once("data: ") {
-        return event_item(data.strip_suffix("\n\n").unwrap(), sent);
+        return parse_event(data.strip_suffix("\n\n").unwrap(), sent);
     }
     if content.contains("retry: ") {
-        return Item::Other;
+        return ReceivedItem::Other;
     }
     let comment = content.strip_prefix(": ").and_then(|rest| rest.strip_suffix("\n\n")).unwrap();
     let words: Vec<&str> = comment.split(' ').collect();
     match words.as_slice() {
-        ["open"] => Item::Subscribed(String::new()),
-        ["replay-exhausted", session, _] => Item::Exhausted { sub: String::new(), session: session_of(session) },
-        ["dropped", count] => Item::Dropped(count.parse().unwrap()),
-        ["replay-complete"] => Item::Complete,
-        _ => Item::Other,
+        ["open"] => ReceivedItem::Subscribed(String::new()),
+        ["replay-exhausted", session, _] => {
+            ReceivedItem::Exhausted { sub: String::new(), session: session_index(session) }
+        }
+        ["dropped", count] => ReceivedItem::Dropped(count.parse().unwrap()),
+        ["replay-complete"] => ReceivedItem::Complete,
+        _ => ReceivedItem::Other,
     }
 }
 
-fn frame_item(frame: &[u8], sent: &[PublishedEvent]) -> Item {
+fn parse_frame(frame: &[u8], sent: &[PublishedEvent]) -> ReceivedItem {
     let head = match frame[1] {
         126 => 4,
         127 => 10,
@@ -180,26 +182,28 @@ fn frame_item(frame: &[u8], sent: &[PublishedEvent]) -> Item {
     };
     let text = std::str::from_utf8(&frame[head..]).unwrap();
     if text.starts_with(r#"{"aep""#) {
-        return event_item(text, sent);
+        return parse_event(text, sent);
     }
     let value: serde_json::Value = serde_json::from_str(text).unwrap();
     let string = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
     match string("type").as_str() {
-        "subscribed" => Item::Subscribed(string("id")),
-        "replay-exhausted" => Item::Exhausted { sub: string("sub"), session: session_of(&string("session")) },
-        "dropped" => Item::Dropped(usize::try_from(value["count"].as_u64().unwrap()).unwrap()),
+        "subscribed" => ReceivedItem::Subscribed(string("id")),
+        "replay-exhausted" => {
+            ReceivedItem::Exhausted { sub: string("sub"), session: session_index(&string("session")) }
+        }
+        "dropped" => ReceivedItem::Dropped(usize::try_from(value["count"].as_u64().unwrap()).unwrap()),
         "error" => match string("cause").strip_prefix('e') {
-            Some(cause) => Item::Refused(cause.parse().unwrap()),
+            Some(cause) => ReceivedItem::Refused(cause.parse().unwrap()),
             None => panic!("unexpected {text}"),
         },
         "closing" => {
             let delivered = value["delivered"].as_array().unwrap().iter();
             let entry = |at: &serde_json::Value| {
-                let session = session_of(at["session"].as_str().unwrap());
+                let session = session_index(at["session"].as_str().unwrap());
                 (at["sub"].as_str().unwrap().to_owned(), session, at["seq"].as_u64().unwrap())
             };
-            Item::Closing(delivered.map(entry).collect())
+            ReceivedItem::Closing(delivered.map(entry).collect())
         }
-        _ => Item::Other,
+        _ => ReceivedItem::Other,
     }
 }

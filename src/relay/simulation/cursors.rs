@@ -2,8 +2,8 @@
 //! crashes. Every event that the relay still holds must be delivered, and every other must be delivered or covered by a
 //! gap notice. No event may repeat once a cursor has covered it.
 
-mod progress;
-mod stored;
+mod catch_up;
+mod stored_history;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,15 +12,15 @@ use std::rc::Rc;
 use serde_json::Value;
 
 use super::disk::SimulatedDisk;
-use super::{publish, query, relays};
+use super::{percent_encode, publish_request, simulated_relays};
 use crate::engine::service::Admits;
 use crate::limits::Limits;
 use crate::protocol::Protocol;
-use crate::protocol::simulation::machine::drain::Stage;
-use crate::protocol::simulation::machine::{Machine, SimConn};
+use crate::protocol::simulation::machine::drain::ShutdownStage;
+use crate::protocol::simulation::machine::{SimConn, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
-use crate::protocol::simulation::{each_seed, runs_every_seed};
+use crate::protocol::simulation::{for_each_seed, runs_every_seed};
 use crate::relay::Relay;
 use crate::relay::owner::{Owner, snapshot};
 use crate::wire::http1::chunk::chunk_len;
@@ -34,7 +34,7 @@ const FILTERS: [&str; 5] =
 const ONE_SESSION: usize = 4;
 
 /// A published event. Its index in the list of all events is its id and its `seq`.
-struct Published {
+struct PublishedCursorEvent {
     session: usize,
     agent: u64,
     is_tool: bool,
@@ -42,14 +42,14 @@ struct Published {
     is_resent: bool,
 }
 
-impl Published {
+impl PublishedCursorEvent {
     fn matches(&self, filter: usize) -> bool {
         [true, self.session < 2, self.agent == 0, self.is_tool, self.session == 0][filter]
     }
 }
 
 #[derive(Debug, Default)]
-struct Watcher {
+struct CursorConsumer {
     filter: usize,
     is_socket: bool,
     cursor: String,
@@ -73,32 +73,35 @@ struct Watcher {
     gaps: usize,
 }
 
-impl Watcher {
+impl CursorConsumer {
     /// Checks that all events in `indices` that the watcher is owed were delivered or covered by a notice.
-    fn check(&self, published: &[Published], indices: impl Iterator<Item = usize>) {
+    fn check_delivered_or_reported(&self, published: &[PublishedCursorEvent], indices: impl Iterator<Item = usize>) {
         for index in indices.filter(|index| self.owed_from.is_some_and(|from| *index >= from.max(self.gap_until))) {
             self.check_received(published, index);
         }
     }
 
-    fn check_received(&self, published: &[Published], index: usize) {
+    fn check_received(&self, published: &[PublishedCursorEvent], index: usize) {
         assert!(
             !published[index].matches(self.filter) || self.received.contains(&index),
             "lost event {index}: {self:?}"
         );
     }
 
-    fn on_event(&mut self, text: &str, published: &[Published]) {
+    fn on_event(&mut self, text: &str, published: &[PublishedCursorEvent]) {
         let index = serde_json::from_str::<Value>(text).unwrap()["seq"].as_u64().unwrap() as usize;
         assert!(published[index].matches(self.filter));
         let is_expected = self.received.insert(index) || self.repeatable.remove(&index) || published[index].is_resent;
         assert!(is_expected, "event {index} was repeated: {self:?}");
         self.uncovered.insert(index);
         self.replayed += usize::from(!self.is_live);
-        self.check(published, (0..index).filter(|earlier| published[*earlier].session == published[index].session));
+        self.check_delivered_or_reported(
+            published,
+            (0..index).filter(|earlier| published[*earlier].session == published[index].session),
+        );
     }
 
-    fn on_cursor(&mut self, cursor: &str, published: &[Published]) {
+    fn on_cursor(&mut self, cursor: &str, published: &[PublishedCursorEvent]) {
         self.owed_from.get_or_insert(if self.is_owed_all { 0 } else { published.len() });
         assert!(self.filter != ONE_SESSION || cursor.len() == 24, "{cursor} has more than one entry");
         if self.cursor != cursor {
@@ -110,14 +113,14 @@ impl Watcher {
         }
     }
 
-    fn on_notice(&mut self, name: &str, published: &[Published]) {
+    fn on_notice(&mut self, name: &str, published: &[PublishedCursorEvent]) {
         match name {
             "gap" => (self.gap_until, self.gaps) = (published.len(), self.gaps + 1),
             _ => assert!(["hello", "subscribed", "cursor", "closing"].contains(&name), "unexpected {name}"),
         }
     }
 
-    fn on_frame(&mut self, frame: &[u8], published: &[Published]) {
+    fn on_frame(&mut self, frame: &[u8], published: &[PublishedCursorEvent]) {
         let text = std::str::from_utf8(&frame[if frame[1] == 126 { 4 } else { 2 }..]).unwrap();
         let frame: Value = serde_json::from_str(text).unwrap();
         match frame["type"].as_str().unwrap() {
@@ -132,7 +135,7 @@ impl Watcher {
         }
     }
 
-    fn on_chunk(&mut self, chunk: &[u8], published: &[Published]) {
+    fn on_chunk(&mut self, chunk: &[u8], published: &[PublishedCursorEvent]) {
         let text = std::str::from_utf8(chunk).unwrap();
         let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
         self.is_live |=
@@ -147,7 +150,7 @@ impl Watcher {
         }
     }
 
-    fn receive(&mut self, bytes: &[u8], published: &[Published]) {
+    fn receive(&mut self, bytes: &[u8], published: &[PublishedCursorEvent]) {
         self.unparsed.extend_from_slice(bytes);
         let message_len = if self.is_socket { frame_len } else { chunk_len };
         while let Some(len) = message_len(&self.unparsed).filter(|len| *len <= self.unparsed.len()) {
@@ -156,7 +159,7 @@ impl Watcher {
         }
     }
 
-    fn on_cut(&mut self) {
+    fn on_disconnect(&mut self) {
         (self.at, self.is_live, self.replayed) = (None, false, 0);
         self.unparsed.clear();
         self.repeatable.append(&mut self.uncovered);
@@ -166,8 +169,8 @@ impl Watcher {
 struct CursorWorld {
     random: Random,
     limits: Limits,
-    machine: Machine<Relay>,
-    published: Vec<Published>,
+    machine: SimEngine<Relay>,
+    published: Vec<PublishedCursorEvent>,
     /// The unanswered POST of each session. One at a time keeps a session's events in order.
     posts: BTreeMap<usize, (SimConn, String)>,
     /// The stored history, if the relay has one.
@@ -176,7 +179,7 @@ struct CursorWorld {
     refusals: usize,
     /// The lines of refused POSTs by session, which are sent again before the session continues.
     refused: BTreeMap<usize, String>,
-    watchers: Vec<Watcher>,
+    watchers: Vec<CursorConsumer>,
     is_roomy: bool,
     is_cramped: bool,
     /// Without cuts, consumers stay connected long enough to fill their queues.
@@ -200,12 +203,12 @@ impl CursorWorld {
             heartbeat_interval: std::time::Duration::from_millis(200),
             ..Limits::default()
         };
-        let machine = relays([1, 2, 4][(seed % 3) as usize], &limits, &mut random);
-        let watcher = |index: usize| Watcher {
+        let machine = simulated_relays([1, 2, 4][(seed % 3) as usize], &limits, &mut random);
+        let watcher = |index: usize| CursorConsumer {
             filter: index % FILTERS.len(),
             is_socket: index >= FILTERS.len(),
             cursor: random.pick(&["now", "start"]).to_owned(),
-            ..Watcher::default()
+            ..CursorConsumer::default()
         };
         let watchers = (0..2 * FILTERS.len()).map(watcher).collect();
         let (published, posts) = (Vec::new(), BTreeMap::new());
@@ -228,13 +231,13 @@ impl CursorWorld {
         }
     }
 
-    fn post(&mut self) {
+    fn post_random_events(&mut self) {
         let session = self.random.index(SESSIONS);
         if self.posts.contains_key(&session) {
             return;
         }
         if let Some(lines) = self.refused.remove(&session) {
-            return self.send(session, lines);
+            return self.send_post(session, lines);
         }
         let mut lines = String::new();
         // A failing disk could store only the later batch of a longer POST.
@@ -247,14 +250,14 @@ impl CursorWorld {
                 r#"{{"aep":"0.1","id":"e{seq}","type":"{kind}","time":"2026-01-01T00:00:00Z","source":"x","agent":"a{agent}","session":"s{session}","seq":{seq},"severity":"{severity}"}}"#
             );
             lines.push('\n');
-            self.published.push(Published { session, agent, is_tool, is_resent: false });
+            self.published.push(PublishedCursorEvent { session, agent, is_tool, is_resent: false });
         }
-        self.send(session, lines);
+        self.send_post(session, lines);
     }
 
-    fn send(&mut self, session: usize, lines: String) {
+    fn send_post(&mut self, session: usize, lines: String) {
         let core = self.random.index(self.machine.cores.len());
-        self.posts.insert(session, (self.machine.connect(core, publish(lines.clone().into())), lines));
+        self.posts.insert(session, (self.machine.connect(core, publish_request(lines.clone().into())), lines));
     }
 
     fn connect(&mut self, index: usize) {
@@ -271,25 +274,25 @@ impl CursorWorld {
             self.machine.socket(at).unwrap().inbox.extend([hello.into(), subscribe.into()]);
             at
         } else {
-            let line = format!("GET /stream?cursor=now&cursor_events={}&filter={}", index % 2, query(filter));
+            let line = format!("GET /stream?cursor=now&cursor_events={}&filter={}", index % 2, percent_encode(filter));
             self.machine.connect(core, SimRequest::new(&line, &format!("Last-Event-ID: {cursor}\r\n")))
         };
         self.machine.socket(at).unwrap().window = self.random.pick(&[300, 1500, usize::MAX]);
         watcher.at = Some(at);
     }
 
-    fn cut(&mut self, index: usize) {
+    fn disconnect(&mut self, index: usize) {
         let watcher = &mut self.watchers[index];
         let Some(at) = watcher.at else { return };
         self.cuts_in_replay += usize::from(!watcher.is_live && watcher.replayed > 0);
         self.machine.disconnect(at);
-        watcher.on_cut();
+        watcher.on_disconnect();
     }
 
     /// Makes a watcher of one session reconnect without a filter. It is owed all events that follow its cursor.
-    fn widen(&mut self, index: usize) {
+    fn reconnect_without_filter(&mut self, index: usize) {
         if self.watchers[index].filter == ONE_SESSION && self.watchers[index].owed_from.is_some() {
-            self.cut(index);
+            self.disconnect(index);
             let watcher = &mut self.watchers[index];
             (watcher.filter, watcher.owed_from) = (0, Some(watcher.published_before_cursor));
         }
@@ -301,7 +304,7 @@ impl CursorWorld {
             let Some(socket) = self.watchers[index].at.and_then(|at| self.machine.socket(at)) else { continue };
             self.watchers[index].receive(&std::mem::take(&mut socket.received), &self.published);
             if socket.is_closing() && socket.queued == 0 {
-                self.cut(index);
+                self.disconnect(index);
             }
         }
         let mut refused = Vec::new();
@@ -320,12 +323,12 @@ impl CursorWorld {
     }
 
     /// Returns the events that the relay holds.
-    fn held(&mut self) -> Vec<usize> {
+    fn retained_events(&mut self) -> Vec<usize> {
         let at = self.machine.connect(0, SimRequest::new("GET /stream?live=0", ""));
-        self.machine.rest(&mut self.random);
+        self.machine.run_until_idle(&mut self.random);
         let text = String::from_utf8(std::mem::take(&mut self.machine.socket(at).unwrap().received)).unwrap();
         self.machine.disconnect(at);
-        self.machine.rest(&mut self.random);
+        self.machine.run_until_idle(&mut self.random);
         let events = text.lines().filter_map(|line| line.strip_prefix("data: "));
         events.map(|event| serde_json::from_str::<Value>(event).unwrap()["seq"].as_u64().unwrap() as usize).collect()
     }
@@ -340,16 +343,16 @@ impl CursorWorld {
         for _ in 0..100 {
             if let Some(disk) = &self.disk {
                 disk.borrow_mut().set_failing(false);
-                disk.borrow_mut().pass(100);
+                disk.borrow_mut().advance_time(100);
             }
-            std::mem::take(&mut self.refused).into_iter().for_each(|(session, lines)| self.send(session, lines));
+            std::mem::take(&mut self.refused).into_iter().for_each(|(session, lines)| self.send_post(session, lines));
             (0..self.watchers.len()).for_each(|index| self.connect(index));
-            self.machine.rest(&mut self.random);
+            self.machine.run_until_idle(&mut self.random);
             self.receive();
             if self.refused.is_empty() && self.watchers.iter().all(|watcher| watcher.is_live) {
-                let held = self.held();
+                let held = self.retained_events();
                 for watcher in &self.watchers {
-                    watcher.check(&self.published, 0..self.published.len());
+                    watcher.check_delivered_or_reported(&self.published, 0..self.published.len());
                     // A gap notice does not excuse an event that is still buffered.
                     for index in held.iter().filter(|index| watcher.owed_from.is_some_and(|from| **index >= from)) {
                         watcher.check_received(&self.published, *index);
@@ -369,20 +372,20 @@ impl CursorWorld {
                 for socket in machine.cores[core].out.sockets.values_mut().filter(|_| random.chance(1, 4)) {
                     socket.window = usize::MAX;
                 }
-                if machine.cores[core].stage() == Stage::Serve && random.chance(1, 2) {
+                if machine.cores[core].stage() == ShutdownStage::Serve && random.chance(1, 2) {
                     machine.begin_drain(core);
                 }
             });
-            (0..self.machine.cores.len()).for_each(|core| self.machine.turn(core, &mut self.random));
+            (0..self.machine.cores.len()).for_each(|core| self.machine.run_iteration(core, &mut self.random));
             self.receive();
         }
-        self.watchers.iter_mut().for_each(Watcher::on_cut);
+        self.watchers.iter_mut().for_each(CursorConsumer::on_disconnect);
         let unanswered = std::mem::take(&mut self.posts).into_iter().map(|(session, (_, lines))| (session, lines));
-        let next = relays(self.random.pick(&[1, 2, 4]), &self.limits, &mut self.random);
+        let next = simulated_relays(self.random.pick(&[1, 2, 4]), &self.limits, &mut self.random);
         let ended = std::mem::replace(&mut self.machine, next);
         if let Some(disk) = self.disk.take() {
             drop(ended);
-            return self.continue_stored(disk, unanswered.collect());
+            return self.resume_stored_history(disk, unanswered.collect());
         }
         if is_crash {
             self.crashes += 1;
@@ -390,7 +393,7 @@ impl CursorWorld {
         }
         let ((heir, left), mut saved) = (crossbeam_channel::unbounded(), Vec::new());
         for mut core in ended.cores {
-            core.protocol.owner_mut().leave_to(heir.clone());
+            core.protocol.owner_mut().set_snapshot_sender(heir.clone());
             core.protocol.on_end();
         }
         snapshot::write(&left.try_iter().collect::<Vec<_>>(), &mut saved).unwrap();
@@ -399,7 +402,7 @@ impl CursorWorld {
     }
 
     /// Restarts the relay while every watcher is up to date, which must not cause a gap.
-    fn restart_at_rest(&mut self) {
+    fn restart_when_caught_up(&mut self) {
         self.catch_up();
         let gaps = |world: &Self| world.watchers.iter().map(|watcher| watcher.gaps).sum::<usize>();
         let before = gaps(self);
@@ -410,25 +413,25 @@ impl CursorWorld {
     }
 
     fn step(&mut self) {
-        self.disturb_disk();
+        self.randomize_disk_condition();
         let watcher = self.random.index(self.watchers.len());
         match self.random.below(400) {
             0 | 1 => self.restart(false),
-            2 => self.restart_at_rest(),
+            2 => self.restart_when_caught_up(),
             3 if self.random.chance(1, 2) => self.restart(true),
-            4..=69 => self.post(),
+            4..=69 => self.post_random_events(),
             70..=129 => self.connect(watcher),
-            130..=169 if self.has_cuts => self.cut(watcher),
+            130..=169 if self.has_cuts => self.disconnect(watcher),
             130..=209 => {
                 if let Some(socket) = self.watchers[watcher].at.and_then(|at| self.machine.socket(at)) {
                     socket.window = self.random.pick(&[0, 100, 700, usize::MAX]);
                 }
             }
-            210..=215 => self.widen(watcher),
+            210..=215 => self.reconnect_without_filter(watcher),
             _ => {
                 let core = self.random.index(self.machine.cores.len());
                 self.machine.cores[core].out.admits = Admits::Everything;
-                self.machine.turn_under_load(core, &mut self.random);
+                self.machine.run_iteration_under_load(core, &mut self.random);
                 self.machine.check_invariants();
                 self.count_stalls();
             }
@@ -442,16 +445,16 @@ impl CursorWorld {
         if self.is_roomy && self.crashes == 0 {
             assert!(self.watchers.iter().all(|watcher| watcher.gaps == 0), "a gap although nothing was lost");
         }
-        (0..self.watchers.len()).for_each(|index| self.cut(index));
-        self.machine.rest(&mut self.random);
+        (0..self.watchers.len()).for_each(|index| self.disconnect(index));
+        self.machine.run_until_idle(&mut self.random);
         self.machine.cores.iter().for_each(|core| core.protocol.check_empty());
     }
 }
 
 #[test]
-fn every_event_is_delivered_or_covered_by_a_gap() {
+fn every_event_is_delivered_or_covered_by_a_gap_notice() {
     let (mut cuts_in_replay, mut gaps, mut stalls) = (0, 0, 0);
-    each_seed(SEEDS, |seed| {
+    for_each_seed(SEEDS, |seed| {
         let mut world = CursorWorld::new(seed);
         world.run();
         cuts_in_replay += world.cuts_in_replay;

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{publish, relays};
+use super::{publish_request, simulated_relays};
 use crate::engine::service::{Admits, CoreId};
 use crate::limits::Limits;
-use crate::protocol::simulation::machine::{BackgroundThread, Machine};
+use crate::protocol::simulation::machine::{BackgroundThread, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::archive::ArchiveWorker;
@@ -31,7 +31,7 @@ impl SimulatedDisk {
     }
 
     /// Gives the relays of a new machine the history in `database`.
-    pub(super) fn attach(machine: &mut Machine<Relay>, database: HistoryDatabase, now_ms: u64) -> Rc<RefCell<Self>> {
+    pub(super) fn attach(machine: &mut SimEngine<Relay>, database: HistoryDatabase, now_ms: u64) -> Rc<RefCell<Self>> {
         let shared = Arc::clone(&machine.cores[0].protocol.shared);
         let relays = machine.cores.iter_mut().map(|core| &mut core.protocol);
         let worker = ArchiveWorker::attach(database, relays, shared, Arc::default()).unwrap();
@@ -45,11 +45,11 @@ impl SimulatedDisk {
     pub(super) fn crash(disk: Rc<RefCell<Self>>) -> (HistoryDatabase, u64) {
         let Self { worker, now_ms, .. } = Rc::into_inner(disk).expect("the machine should be gone").into_inner();
         let mut database = worker.into_database();
-        database.forget_memory();
+        database.discard_memory_state();
         (database, now_ms)
     }
 
-    pub(super) fn pass(&mut self, milliseconds: u64) {
+    pub(super) fn advance_time(&mut self, milliseconds: u64) {
         self.now_ms += milliseconds;
     }
 
@@ -82,25 +82,26 @@ impl BackgroundThread<RelayMail> for SimulatedDisk {
 #[test]
 fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
     let (mut random, limits) = (Random(1), Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() });
-    let mut machine = relays(2, &limits, &mut random);
+    let mut machine = simulated_relays(2, &limits, &mut random);
     let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     disk.borrow_mut().stall(u64::MAX);
-    let mut run = |machine: &mut Machine<Relay>| (0..100).for_each(|turn| machine.turn(turn % 2, &mut random));
+    let mut run =
+        |machine: &mut SimEngine<Relay>| (0..100).for_each(|turn| machine.run_iteration(turn % 2, &mut random));
     let event = |seq: usize| {
         let envelope = r#""aep":"0.1","type":"run.started","time":"2026-01-01T00:00:00Z","source":"x","agent":"a""#;
         format!(r#"{{{envelope},"id":"e{seq}","session":"s{}","seq":{seq}}}"#, seq % 7)
     };
-    let posts: Vec<_> = (0..200).map(|seq| machine.connect(seq % 2, publish(event(seq).into()))).collect();
+    let posts: Vec<_> = (0..200).map(|seq| machine.connect(seq % 2, publish_request(event(seq).into()))).collect();
     run(&mut machine);
     let stream = machine.connect(0, SimRequest::new("GET /stream?cursor=now", ""));
     run(&mut machine);
-    let received = |machine: &mut Machine<Relay>| String::from_utf8(machine.socket(stream).unwrap().received.clone());
+    let received = |machine: &mut SimEngine<Relay>| String::from_utf8(machine.socket(stream).unwrap().received.clone());
     let opening = received(&mut machine).unwrap();
     assert!(opening.contains(": live") && !opening.contains("data:"), "{opening}");
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers.is_empty()));
-    assert!(machine.cores.iter().all(|core| core.protocol.ingest.has_ready()), "there is no backpressure");
+    assert!(machine.cores.iter().all(|core| core.protocol.ingest.has_batches_to_send()), "there is no backpressure");
     disk.borrow_mut().stall(0);
-    machine.rest(&mut random);
+    machine.run_until_idle(&mut random);
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers[0].status == 202));
     assert_eq!(received(&mut machine).unwrap().matches("data:").count(), posts.len());
 }
@@ -109,30 +110,30 @@ fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
 fn clients_that_hang_up_cannot_queue_unlimited_work_for_a_stalled_disk() {
     for line in ["DELETE /history?session=s", "GET /history"] {
         let mut random = Random(1);
-        let mut machine = relays(1, &Limits::default(), &mut random);
+        let mut machine = simulated_relays(1, &Limits::default(), &mut random);
         let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
         disk.borrow_mut().stall(u64::MAX);
         let mut refused = 0;
         for _ in 0..20 {
             let client = machine.connect(0, SimRequest::new(line, ""));
-            (0..20).for_each(|_| machine.turn(0, &mut random));
+            (0..20).for_each(|_| machine.run_iteration(0, &mut random));
             refused += machine.socket(client).unwrap().answers.iter().filter(|answer| answer.status == 503).count();
             machine.disconnect(client);
         }
         assert_eq!(disk.borrow().worker.waiting_requests(), 8, "{line}");
         assert_eq!(refused, if line.starts_with("DELETE") { 12 } else { 0 });
         disk.borrow_mut().stall(0);
-        machine.rest(&mut random);
+        machine.run_until_idle(&mut random);
         let client = machine.connect(0, SimRequest::new(line, ""));
-        machine.rest(&mut random);
+        machine.run_until_idle(&mut random);
         assert_eq!(machine.socket(client).unwrap().answers[0].status, 200, "{line}");
     }
 }
 
 #[test]
-fn an_agent_that_falls_behind_while_its_command_is_being_stored_gets_the_command_once() {
+fn an_agent_that_lags_while_its_command_is_stored_gets_the_command_once() {
     let (mut random, limits) = (Random(1), Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() });
-    let mut machine = relays(1, &limits, &mut random);
+    let mut machine = simulated_relays(1, &limits, &mut random);
     let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     let envelope = r#""aep":"0.1","time":"2026-01-01T00:00:00Z","source":"x","agent":"a","session":"s""#;
     let event = |seq: usize, bytes: usize| {
@@ -144,30 +145,30 @@ fn an_agent_that_falls_behind_while_its_command_is_being_stored_gets_the_command
     let [agent, sender] = [0, 0].map(|core| machine.connect(core, SimRequest::upgrade("/socket")));
     machine.socket(agent).unwrap().inbox.extend([hello.into(), event(0, 1).into(), subscribe.into()]);
     machine.socket(sender).unwrap().inbox.push_back(hello.into());
-    machine.rest(&mut random);
+    machine.run_until_idle(&mut random);
 
     // Runs the core for a while, and returns the bytes in the agent's write queue.
-    let mut run = |machine: &mut Machine<Relay>| {
+    let mut run = |machine: &mut SimEngine<Relay>| {
         for _ in 0..200 {
             machine.cores[0].out.admits = Admits::Everything;
-            machine.turn(0, &mut random);
+            machine.run_iteration(0, &mut random);
         }
         machine.socket(agent).unwrap().queued
     };
     // The agent stops reading. Events may use half of its queue, so the first fits and the second does not.
     let (first, second) = (event(1, 31 << 10), event(2, 1 << 10));
     machine.socket(agent).unwrap().window = 0;
-    machine.connect(0, publish(first.clone().into()));
+    machine.connect(0, publish_request(first.clone().into()));
     assert!(run(&mut machine) > first.len(), "the agent fell behind too early");
     disk.borrow_mut().stall(u64::MAX);
-    machine.connect(0, publish(second.clone().into()));
+    machine.connect(0, publish_request(second.clone().into()));
     let queued = run(&mut machine);
     let command = format!(r#"{{{envelope},"type":"control.cancel","id":"c"}}"#);
     machine.socket(sender).unwrap().inbox.push_back(command.clone().into());
     assert!(run(&mut machine) > queued + command.len(), "the command waits for the disk");
     disk.borrow_mut().stall(0);
     assert!(run(&mut machine) < queued + second.len(), "the agent did not fall behind");
-    machine.rest(&mut random);
+    machine.run_until_idle(&mut random);
     let received = String::from_utf8_lossy(&machine.socket(agent).unwrap().received);
     assert_eq!([first, second, command].map(|text| received.matches(&text).count()), [1, 1, 1]);
 }
@@ -175,26 +176,26 @@ fn an_agent_that_falls_behind_while_its_command_is_being_stored_gets_the_command
 #[test]
 fn a_session_takes_new_events_while_its_old_ones_are_being_erased() {
     let mut random = Random(1);
-    let mut machine = relays(2, &Limits::default(), &mut random);
+    let mut machine = simulated_relays(2, &Limits::default(), &mut random);
     let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     let event = |seq: usize| {
         let envelope = r#""aep":"0.1","type":"run.started","time":"2026-01-01T00:00:00Z","source":"x","agent":"a""#;
         format!(r#"{{{envelope},"id":"e{seq}","session":"s","seq":{seq}}}"#)
     };
-    (0..400).for_each(|seq| _ = machine.connect(0, publish(event(seq).into())));
-    machine.rest(&mut random);
+    (0..400).for_each(|seq| _ = machine.connect(0, publish_request(event(seq).into())));
+    machine.run_until_idle(&mut random);
     let eraser = machine.connect(1, SimRequest::new("DELETE /history?session=s", ""));
     while !disk.borrow_mut().worker.database().is_erasing() {
-        (0..2).for_each(|core| machine.turn(core, &mut random));
+        (0..2).for_each(|core| machine.run_iteration(core, &mut random));
     }
-    let publisher = machine.connect(0, publish(event(0).into()));
+    let publisher = machine.connect(0, publish_request(event(0).into()));
     while machine.socket(publisher).unwrap().answers.is_empty() {
-        (0..2).for_each(|core| machine.turn(core, &mut random));
+        (0..2).for_each(|core| machine.run_iteration(core, &mut random));
     }
     assert!(machine.socket(eraser).unwrap().answers.is_empty(), "the publisher waited for the erasure");
-    machine.rest(&mut random);
+    machine.run_until_idle(&mut random);
     assert_eq!([publisher, eraser].map(|client| machine.socket(client).unwrap().answers[0].status), [202, 200]);
     let stream = machine.connect(0, SimRequest::new("GET /stream?from=all", ""));
-    machine.rest(&mut random);
+    machine.run_until_idle(&mut random);
     assert_eq!(String::from_utf8_lossy(&machine.socket(stream).unwrap().received).matches("data:").count(), 1);
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::{publish, query, relays};
+use super::{percent_encode, publish_request, simulated_relays};
 use crate::limits::Limits;
 use crate::protocol::Protocol;
 use crate::protocol::principal::{Principal, TenantGrant, TokenLapse};
-use crate::protocol::simulation::machine::{Machine, SimConn};
+use crate::protocol::simulation::machine::{SimConn, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
-use crate::protocol::simulation::{each_seed, runs_every_seed};
+use crate::protocol::simulation::{for_each_seed, runs_every_seed};
 use crate::relay::Relay;
 use crate::relay::event::Parser;
 use crate::relay::filter::grants::{ActivityGrants, GrantList};
@@ -37,7 +37,7 @@ fn principal(name: &str, filters: &[&str]) -> Arc<Principal> {
 }
 
 /// Returns an event in a session of `name`, written by `author`.
-fn event(author: &str, name: &str, seq: usize) -> String {
+fn event_json(author: &str, name: &str, seq: usize) -> String {
     let (session, kind) = (
         seq % 2,
         if seq % 7 == 6 { r#""control.cancel""#.to_owned() } else { format!(r#""progress.step","seq":{seq}"#) },
@@ -48,16 +48,16 @@ fn event(author: &str, name: &str, seq: usize) -> String {
     )
 }
 
-fn send(machine: &mut Machine<Relay>, at: SimConn, text: String) {
+fn send_text(machine: &mut SimEngine<Relay>, at: SimConn, text: String) {
     machine.socket(at).unwrap().inbox.push_back(text.into());
 }
 
 /// Returns everything that each client received, with the name of its principal.
-fn run(seed: u64) -> Vec<(&'static str, String)> {
+fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
     let mut random = Random(seed);
     let cores = random.pick(&[1, 2, 4]);
     let limits = Limits { buffer_events_max: 3, sessions_max: 4 + random.index(3), ..Limits::default() };
-    let mut machine = relays(cores, &limits, &mut random);
+    let mut machine = simulated_relays(cores, &limits, &mut random);
     let positions = NAMES.map(|name| format!(r#"{{"session":"{name}0","seq":0}},{{"session":"{name}1","seq":0}}"#));
     let positions = format!("[{}]", positions.join(","));
     let (mut clients, mut sockets) = (Vec::new(), [None; 3]);
@@ -67,26 +67,29 @@ fn run(seed: u64) -> Vec<(&'static str, String)> {
         let target = if random.chance(1, 3) { random.pick(&NAMES) } else { name };
         let filter = random.pick(&["{}", r#"{"agent":"@"}"#, r#"{"session":"@0"}"#]).replace('@', target);
         let socket = *sockets[own].get_or_insert_with(|| {
-            let at = machine.connect(core, SimRequest::upgrade("/socket").by(&by));
-            send(&mut machine, at, format!(r#"{{"type":"hello","versions":["0.1"],"identity":{{"agent":"{name}"}},"capabilities":{{"control":{{"accepts":["control.cancel"]}}}}}}"#));
+            let at = machine.connect(core, SimRequest::upgrade("/socket").with_principal(&by));
+            send_text(&mut machine, at, format!(r#"{{"type":"hello","versions":["0.1"],"identity":{{"agent":"{name}"}},"capabilities":{{"control":{{"accepts":["control.cancel"]}}}}}}"#));
             clients.push((name, at));
             at
         });
         let from = random.pick(&["[]", "\"all\"", &positions]);
         let stream = SimRequest::new(
-            &format!("GET /stream?filter={}&from={}", query(&filter), query(from.trim_matches('"'))),
+            &format!("GET /stream?filter={}&from={}", percent_encode(&filter), percent_encode(from.trim_matches('"'))),
             "",
         );
         match random.below(24) {
-            0..=2 => clients.push((name, machine.connect(core, publish(event(name, target, step).into()).by(&by)))),
-            3..=6 => send(&mut machine, socket, event(name, target, step)),
-            7 => clients.push((name, machine.connect(core, stream.by(&by)))),
-            8 => send(
+            0..=2 => clients.push((
+                name,
+                machine.connect(core, publish_request(event_json(name, target, step).into()).with_principal(&by)),
+            )),
+            3..=6 => send_text(&mut machine, socket, event_json(name, target, step)),
+            7 => clients.push((name, machine.connect(core, stream.with_principal(&by)))),
+            8 => send_text(
                 &mut machine,
                 socket,
                 format!(r#"{{"type":"subscribe","id":{step},"filter":{filter},"from":{from}}}"#),
             ),
-            9 => send(&mut machine, socket, r#"{"type":"roster"}"#.to_owned()),
+            9 => send_text(&mut machine, socket, r#"{"type":"roster"}"#.to_owned()),
             10 => machine.socket(random.pick(&clients).1).unwrap().window = random.pick(&[0, 100, 1 << 20]),
             11 if random.chance(1, 3) => {
                 let core = &mut machine.cores[socket.core];
@@ -95,25 +98,25 @@ fn run(seed: u64) -> Vec<(&'static str, String)> {
                     sockets[own] = None;
                 }
             }
-            _ => machine.turn(core, &mut random),
+            _ => machine.run_iteration(core, &mut random),
         }
     }
-    finish(machine, random, clients)
+    disconnect_and_collect(machine, random, clients)
 }
 
 /// Disconnects the clients and returns what they received. Checks that the relay keeps nothing of them.
-fn finish(
-    mut machine: Machine<Relay>,
+fn disconnect_and_collect(
+    mut machine: SimEngine<Relay>,
     mut random: Random,
     clients: Vec<(&'static str, SimConn)>,
 ) -> Vec<(&'static str, String)> {
-    machine.rest(&mut random);
+    machine.run_until_idle(&mut random);
     machine.check_invariants();
     let received = clients
         .into_iter()
         .map(|(name, at)| (name, String::from_utf8_lossy(&machine.disconnect(at)).into_owned()))
         .collect();
-    machine.rest(&mut random);
+    machine.run_until_idle(&mut random);
     machine.cores.iter().for_each(|core| core.protocol.check_empty());
     assert_eq!(machine.cores[0].protocol.shared.counts.judgements.load(std::sync::atomic::Ordering::Relaxed), 0);
     received
@@ -129,8 +132,8 @@ fn no_byte_of_one_principal_reaches_another() {
         r#""cause":"@"#,
     ];
     let mut unseen: Vec<String> = NAMES.iter().flat_map(|name| surfaces.map(|text| text.replace('@', name))).collect();
-    each_seed(60, |seed| {
-        for (name, received) in run(seed) {
+    for_each_seed(60, |seed| {
+        for (name, received) in run_seed(seed) {
             assert!(
                 NAMES.iter().all(|other| *other == name || !received.contains(other)),
                 "seed {seed}, {name}: {received}"
@@ -144,31 +147,41 @@ fn no_byte_of_one_principal_reaches_another() {
 #[test]
 fn equal_grants_share_a_class_and_other_grants_are_not_examined() {
     let mut random = Random(0);
-    let mut machine = relays(1, &Limits::default(), &mut random);
+    let mut machine = simulated_relays(1, &Limits::default(), &mut random);
     for index in 0..200 {
-        machine.connect(0, SimRequest::new("GET /stream", "").by(&principal(&format!("n{}-", index % 50), FILTERS[2])));
+        machine.connect(
+            0,
+            SimRequest::new("GET /stream", "").with_principal(&principal(&format!("n{}-", index % 50), FILTERS[2])),
+        );
     }
-    machine.rest(&mut random);
-    let (relay, text, mut found) = (&machine.cores[0].protocol, event("x", "n7-", 0), Vec::new());
+    machine.run_until_idle(&mut random);
+    let (relay, text, mut found) = (&machine.cores[0].protocol, event_json("x", "n7-", 0), Vec::new());
     let classes = relay.reader.consumers().classes();
-    classes
-        .candidates(&Parser::lenient(relay.shared.fingerprinter.clone()).parse(text.as_bytes()).unwrap(), &mut found);
+    classes.collect_candidates(
+        &Parser::lenient(relay.shared.fingerprinter.clone()).parse(text.as_bytes()).unwrap(),
+        &mut found,
+    );
     assert_eq!(found.iter().map(|id| classes.class(*id).unwrap().members().len()).collect::<Vec<_>>(), [4]);
 }
 
 #[test]
 fn a_deferred_gap_notice_counts_against_the_memory_limit() {
     let other = "o".repeat(2000);
-    let from = query(&format!(r#"[{{"session":"{other}0","seq":0}}]"#));
+    let from = percent_encode(&format!(r#"[{{"session":"{other}0","seq":0}}]"#));
     let outcome = |remembered_bytes_max| {
         let mut random = Random(0);
-        let mut machine =
-            relays(1, &Limits { buffer_events_max: 1, remembered_bytes_max, ..Limits::default() }, &mut random);
-        machine.connect(0, publish([2, 4].map(|seq| event("x", &other, seq)).join("\n").into()));
-        machine.rest(&mut random);
-        let at = machine
-            .connect(0, SimRequest::new(&format!("GET /stream?from={from}"), "").by(&principal("n", FILTERS[1])));
-        machine.rest(&mut random);
+        let mut machine = simulated_relays(
+            1,
+            &Limits { buffer_events_max: 1, remembered_bytes_max, ..Limits::default() },
+            &mut random,
+        );
+        machine.connect(0, publish_request([2, 4].map(|seq| event_json("x", &other, seq)).join("\n").into()));
+        machine.run_until_idle(&mut random);
+        let at = machine.connect(
+            0,
+            SimRequest::new(&format!("GET /stream?from={from}"), "").with_principal(&principal("n", FILTERS[1])),
+        );
+        machine.run_until_idle(&mut random);
         let socket = machine.socket(at).unwrap();
         (socket.answers.iter().any(|answer| answer.status == 503), socket.is_closing())
     };

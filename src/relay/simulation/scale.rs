@@ -9,12 +9,12 @@
 
 use std::sync::Arc;
 
-use super::{publish, query};
+use super::{percent_encode, publish_request};
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
 use crate::protocol::Protocol;
 use crate::protocol::owners::Owners;
-use crate::protocol::simulation::machine::{Machine, SimConn};
+use crate::protocol::simulation::machine::{SimConn, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::owner::{Owner, snapshot};
@@ -29,7 +29,7 @@ const ACCEPTS_PER_ITERATION: usize = 64;
 
 struct ScaleWorld {
     random: Random,
-    machine: Machine<Relay>,
+    machine: SimEngine<Relay>,
     sessions: usize,
     /// The most bytes that were counted for subscriptions after any iteration.
     peak_bytes: usize,
@@ -48,7 +48,7 @@ impl ScaleWorld {
         shared.owners = Owners::with_keys(CORES, (random.next(), random.next()));
         let (shared, metrics) = (Arc::new(shared), Metrics::new(CORES));
         let relay = |core| Relay::new(core, Arc::clone(&shared), metrics.core(usize::from(core.0)));
-        Self { random, machine: Machine::new(CORES, &limits, |_| {}, relay), sessions, peak_bytes: 0 }
+        Self { random, machine: SimEngine::new(CORES, &limits, |_| {}, relay), sessions, peak_bytes: 0 }
     }
 
     fn counted_bytes(&self) -> usize {
@@ -61,41 +61,41 @@ impl ScaleWorld {
         self.machine.exchange_mail(&mut self.random)
     }
 
-    fn rest(&mut self) {
+    fn run_until_idle(&mut self) {
         while self.step() {}
-        self.machine.rest(&mut self.random);
+        self.machine.run_until_idle(&mut self.random);
     }
 
     /// Publishes the event `seq` of every session.
     fn publish(&mut self, seq: usize) {
         for (index, first) in (0..self.sessions).step_by(1000).enumerate() {
-            let lines = (first..self.sessions.min(first + 1000)).map(|session| event(session, seq) + "\n");
-            self.machine.connect(index % CORES, publish(lines.collect::<String>().into()));
+            let lines = (first..self.sessions.min(first + 1000)).map(|session| event_json(session, seq) + "\n");
+            self.machine.connect(index % CORES, publish_request(lines.collect::<String>().into()));
         }
-        self.rest();
+        self.run_until_idle();
     }
 
     /// Opens a stream for each cursor on a random core, as fast as the cores accept connections.
     fn connect(&mut self, cursors: &[String]) -> Vec<SimConn> {
         let mut streams = Vec::new();
         for (index, cursor) in cursors.iter().enumerate() {
-            let filter = query(&format!(r#"{{"session":"{}"}}"#, name(index % self.sessions)));
+            let filter = percent_encode(&format!(r#"{{"session":"{}"}}"#, session_name(index % self.sessions)));
             let request = SimRequest::new(&format!("GET /stream?cursor={cursor}&filter={filter}"), "");
             streams.push(self.machine.connect(self.random.index(CORES), request));
             if streams.len().is_multiple_of(CORES * ACCEPTS_PER_ITERATION) {
                 self.step();
             }
         }
-        self.rest();
+        self.run_until_idle();
         streams
     }
 
     /// Checks that each stream has received exactly its session's event `seq` and no notice. Returns their cursors.
-    fn expect(&mut self, streams: &[SimConn], seq: usize) -> Vec<String> {
+    fn expect_event(&mut self, streams: &[SimConn], seq: usize) -> Vec<String> {
         let check = |(index, at): (usize, &SimConn)| {
             let text = String::from_utf8(std::mem::take(&mut self.machine.socket(*at).unwrap().received)).unwrap();
             let events: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("data: ")).collect();
-            assert_eq!(events, [event(index % self.sessions, seq)], "consumer {index}");
+            assert_eq!(events, [event_json(index % self.sessions, seq)], "consumer {index}");
             text.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap().to_owned()
         };
         streams.iter().enumerate().map(check).collect()
@@ -104,7 +104,7 @@ impl ScaleWorld {
     fn into_snapshot(self) -> Vec<u8> {
         let ((sender, directories), mut saved) = (crossbeam_channel::unbounded(), Vec::new());
         for mut core in self.machine.cores {
-            core.protocol.owner_mut().leave_to(sender.clone());
+            core.protocol.owner_mut().set_snapshot_sender(sender.clone());
             core.protocol.on_end();
         }
         snapshot::write(&directories.try_iter().collect::<Vec<_>>(), &mut saved).unwrap();
@@ -113,12 +113,12 @@ impl ScaleWorld {
 }
 
 /// Returns a session name as long as a UUID.
-fn name(session: usize) -> String {
+fn session_name(session: usize) -> String {
     format!("{session:036}")
 }
 
-fn event(session: usize, seq: usize) -> String {
-    let name = name(session);
+fn event_json(session: usize, seq: usize) -> String {
+    let name = session_name(session);
     format!(
         r#"{{"aep":"0.1","id":"e{seq}","type":"progress.step","time":"2026-01-01T00:00:00Z","source":"x","agent":"a","session":"{name}","seq":{seq}}}"#
     )
@@ -129,7 +129,7 @@ fn resume_after_a_restart(consumers: usize) -> [usize; 3] {
     let mut world = ScaleWorld::new(consumers, 1);
     let streams = world.connect(&vec!["now".to_owned(); consumers]);
     world.publish(0);
-    let (cursors, before) = (world.expect(&streams, 0), world.counted_bytes());
+    let (cursors, before) = (world.expect_event(&streams, 0), world.counted_bytes());
     // The consumers never read this event, so each must get it from the snapshot.
     world.publish(1);
     let saved = world.into_snapshot();
@@ -138,9 +138,9 @@ fn resume_after_a_restart(consumers: usize) -> [usize; 3] {
     let mut owners: Vec<&mut Owner> = world.machine.cores.iter_mut().map(|core| core.protocol.owner_mut()).collect();
     snapshot::read(&mut &saved[..], &mut owners, true).unwrap();
     let streams = world.connect(&cursors);
-    world.expect(&streams, 1);
+    world.expect_event(&streams, 1);
     world.publish(2);
-    world.expect(&streams, 2);
+    world.expect_event(&streams, 2);
     [before, world.peak_bytes, world.counted_bytes()]
 }
 

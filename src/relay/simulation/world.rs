@@ -4,12 +4,12 @@ mod consumers;
 mod drain;
 mod publishers;
 
-use super::client::{Client, ModelFilter, PublishedEvent, Start};
+use super::client::{Client, ModelFilter, ModelStart, PublishedEvent};
 use super::disk::{FOREVER, SimulatedDisk};
-use super::relays;
+use super::simulated_relays;
 use crate::engine::service::Admits;
 use crate::limits::Limits;
-use crate::protocol::simulation::machine::{Machine, SimConn};
+use crate::protocol::simulation::machine::{SimConn, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::relay::{Relay, Shared};
 
@@ -27,19 +27,19 @@ pub(super) struct Session {
     events: Vec<usize>,
 }
 
-struct Post {
+struct PendingPost {
     at: SimConn,
     events: Vec<usize>,
 }
 
 pub(super) struct World {
-    pub(super) machine: Machine<Relay>,
+    pub(super) machine: SimEngine<Relay>,
     pub(super) random: Random,
     pub(super) step: usize,
     pub(super) sent: Vec<PublishedEvent>,
     pub(super) sessions: Vec<Session>,
     pub(super) clients: Vec<Client>,
-    posts: Vec<Post>,
+    posts: Vec<PendingPost>,
     /// A publisher's connection that is kept open for the next POST.
     kept_alive: Option<SimConn>,
     /// Whether no event is ever lost in this run.
@@ -53,20 +53,20 @@ pub(super) const WITNESS: usize = 0;
 
 impl World {
     pub(super) fn new(seed: u64, cores: usize) -> Self {
-        let (random, limits, roomy, cramped) = Self::draw_limits(seed);
-        Self::with(random, cores, limits, roomy, cramped)
+        let (random, limits, roomy, cramped) = Self::random_limits(seed);
+        Self::with_limits(random, cores, limits, roomy, cramped)
     }
 
     /// Creates a world with a stored history, which loses no event whatever the limits are.
-    pub(super) fn stored(seed: u64, cores: usize) -> Self {
-        let (mut random, limits, _, cramped) = Self::draw_limits(seed);
-        let mut machine = relays(cores, &limits, &mut random);
+    pub(super) fn with_stored_history(seed: u64, cores: usize) -> Self {
+        let (mut random, limits, _, cramped) = Self::random_limits(seed);
+        let mut machine = simulated_relays(cores, &limits, &mut random);
         SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
-        Self::on(machine, random, true, cramped)
+        Self::from_machine(machine, random, true, cramped)
     }
 
     /// Returns the limits for a seed, and whether they are roomy or cramped.
-    fn draw_limits(seed: u64) -> (Random, Limits, bool, bool) {
+    fn random_limits(seed: u64) -> (Random, Limits, bool, bool) {
         let mut random = Random(seed);
         let roomy = random.chance(1, 2);
         let cramped = !roomy && random.chance(1, 3);
@@ -82,24 +82,24 @@ impl World {
     }
 
     /// Creates a world in which only the session limit evicts.
-    pub(super) fn capped(seed: u64, cores: usize, sessions_max: usize) -> Self {
+    pub(super) fn with_session_limit(seed: u64, cores: usize, sessions_max: usize) -> Self {
         let limits = Limits { sessions_max, ..Limits::default() };
-        Self::with(Random(seed), cores, limits, false, false)
+        Self::with_limits(Random(seed), cores, limits, false, false)
     }
 
     /// Creates a world with memory for only a few sessions, so that most events wait for an eviction, often on another
     /// core.
-    pub(super) fn crowded(seed: u64, cores: usize) -> Self {
+    pub(super) fn with_scarce_memory(seed: u64, cores: usize) -> Self {
         let limits = Limits { replay_bytes_max: 12 << 10, ..Limits::default() };
-        Self::with(Random(seed), cores, limits, false, true)
+        Self::with_limits(Random(seed), cores, limits, false, true)
     }
 
-    fn with(mut random: Random, cores: usize, limits: Limits, roomy: bool, cramped: bool) -> Self {
-        let machine = relays(cores, &limits, &mut random);
-        Self::on(machine, random, roomy, cramped)
+    fn with_limits(mut random: Random, cores: usize, limits: Limits, roomy: bool, cramped: bool) -> Self {
+        let machine = simulated_relays(cores, &limits, &mut random);
+        Self::from_machine(machine, random, roomy, cramped)
     }
 
-    fn on(mut machine: Machine<Relay>, random: Random, roomy: bool, cramped: bool) -> Self {
+    fn from_machine(mut machine: SimEngine<Relay>, random: Random, roomy: bool, cramped: bool) -> Self {
         machine.allow_moves();
         let sessions = (0..10).map(|index| {
             let first_seq = if index % 2 == 0 { 1 } else { 11 };
@@ -118,10 +118,10 @@ impl World {
             roomy,
             cramped,
         };
-        let witness = world.open_stream(0, ModelFilter::Everything, Start::Now, true);
+        let witness = world.open_stream(0, ModelFilter::Everything, ModelStart::Now, true);
         assert_eq!(witness, WITNESS);
         world.machine.socket(world.clients[WITNESS].at).unwrap().unbounded = true;
-        world.rest();
+        world.run_until_idle();
         world
     }
 
@@ -135,24 +135,24 @@ impl World {
         for _ in 0..steps {
             self.step += 1;
             match self.random.below(40) {
-                0..=4 => self.post(),
-                5..=9 => self.emit(),
-                10 => self.connect_stream(),
-                11 => self.connect_party(),
-                12..=14 => self.subscribe(),
+                0..=4 => self.post_random_events(),
+                5..=9 => self.publish_over_websocket(),
+                10 => self.connect_random_stream(),
+                11 => self.connect_websocket(),
+                12..=14 => self.subscribe_random_client(),
                 15 => self.unsubscribe(),
-                16 => self.cut(),
-                17 | 18 => self.resume(),
-                19 => self.command(),
-                20..=22 => self.move_window(),
-                23 => self.roster(),
-                24 => self.overflow(),
+                16 => self.disconnect_random_client(),
+                17 | 18 => self.resume_client(),
+                19 => self.send_random_command(),
+                20..=22 => self.resize_random_socket_window(),
+                23 => self.send_roster_or_ping(),
+                24 => self.overflow_write_queues(),
                 _ => {
                     let core = self.random.index(self.machine.cores.len());
-                    let (admits, room) = (self.admits(), self.admits());
+                    let (admits, room) = (self.random_backpressure(), self.random_backpressure());
                     let out = &mut self.machine.cores[core].out;
                     (out.admits, out.ingest_room) = (admits, room);
-                    self.machine.turn_under_load(core, &mut self.random);
+                    self.machine.run_iteration_under_load(core, &mut self.random);
                     self.machine.check_invariants();
                 }
             }
@@ -161,7 +161,7 @@ impl World {
     }
 
     /// Draws a backpressure level, usually none.
-    fn admits(&mut self) -> Admits {
+    fn random_backpressure(&mut self) -> Admits {
         match self.random.below(10) {
             0 => Admits::Nothing,
             1 => Admits::Little,
@@ -170,9 +170,9 @@ impl World {
     }
 
     /// Runs until the relays are idle.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn run_until_idle(&mut self) {
         for _ in 0..4 {
-            self.machine.rest(&mut self.random);
+            self.machine.run_until_idle(&mut self.random);
             self.receive();
         }
     }
@@ -217,14 +217,14 @@ impl World {
 }
 
 /// Disconnects a client. Messages that the relay has not read count as never published.
-fn disconnect_client(client: &mut Client, machine: &mut Machine<Relay>, sent: &mut [PublishedEvent]) {
+fn disconnect_client(client: &mut Client, machine: &mut SimEngine<Relay>, sent: &mut [PublishedEvent]) {
     client.alive = false;
-    forget_unread(client, machine, sent);
+    discard_unread_messages(client, machine, sent);
     let _unseen = machine.disconnect(client.at);
 }
 
 /// Discards the messages that the relay has not read from a client, and counts them as never published.
-fn forget_unread(client: &Client, machine: &mut Machine<Relay>, sent: &mut [PublishedEvent]) {
+fn discard_unread_messages(client: &Client, machine: &mut SimEngine<Relay>, sent: &mut [PublishedEvent]) {
     let Some(socket) = machine.socket(client.at) else { return };
     let unread: Vec<Vec<u8>> = socket.inbox.drain(..).collect();
     for text in unread {

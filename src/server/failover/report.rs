@@ -5,14 +5,14 @@ use std::sync::Arc;
 use tracing::{info, warn};
 
 use crate::base::time::whole_ms;
+use crate::ops::health::{LeaseStatus, RelayHealth};
 use crate::ops::metrics::{FeatureMetrics, LeaseRole};
-use crate::ops::vitals::{LeaseStatus, Vitals};
-use crate::store::leased::{LeaseReading, SqlError};
+use crate::store::leased::{LeaseSnapshot, SqlError};
 
 pub(super) struct LeaseReporter {
     status: LeaseStatus,
     metrics: Arc<FeatureMetrics>,
-    vitals: Arc<Vitals>,
+    vitals: Arc<RelayHealth>,
     /// The term of another relay that was last logged.
     logged_term: Option<u64>,
     /// Whether the holder does not serve the store yet.
@@ -20,7 +20,7 @@ pub(super) struct LeaseReporter {
 }
 
 impl LeaseReporter {
-    pub(super) fn new(store: &str, metrics: Arc<FeatureMetrics>, vitals: Arc<Vitals>) -> Self {
+    pub(super) fn new(store: &str, metrics: Arc<FeatureMetrics>, vitals: Arc<RelayHealth>) -> Self {
         let status =
             LeaseStatus { store: store.to_owned(), role: "", term: 0, holder: None, remaining_ms: 0, error: None };
         let mut reporter = Self { status, metrics, vitals, logged_term: None, is_loading: false };
@@ -29,7 +29,7 @@ impl LeaseReporter {
     }
 
     /// Records what the database has said about the lease.
-    pub(super) fn saw(&mut self, state: LeaseReading) {
+    pub(super) fn record_reading(&mut self, state: LeaseSnapshot) {
         if self.status.error.take().is_some() {
             info!(store = self.status.store, "the lease's database works again");
         }
@@ -40,15 +40,15 @@ impl LeaseReporter {
     }
 
     /// Records that another relay holds the lease.
-    pub(super) fn standing_by(&mut self, state: LeaseReading) {
+    pub(super) fn record_standby(&mut self, state: LeaseSnapshot) {
         if self.logged_term.replace(state.term) != Some(state.term) {
             info!(store = self.status.store, active = ?state.address.as_deref().unwrap_or_default(), "this relay is a standby");
         }
-        self.saw(state);
+        self.record_reading(state);
     }
 
     /// Records a database error. Only the first of a series is logged.
-    pub(super) fn failed(&mut self, error: &SqlError) {
+    pub(super) fn record_error(&mut self, error: &SqlError) {
         self.metrics.lease_errors.increment();
         if self.status.error.replace(error.to_string()).is_none() {
             warn!(store = self.status.store, "cannot take or renew the lease: {error}");
@@ -57,14 +57,14 @@ impl LeaseReporter {
         self.publish();
     }
 
-    pub(super) fn activated(&mut self) {
+    pub(super) fn record_activation(&mut self) {
         info!(store = self.status.store, term = self.status.term, "this relay took the lease and is active");
         self.metrics.lease_takeovers.increment();
         self.is_loading = false;
         self.set_active(true);
     }
 
-    pub(super) fn lost(&mut self) {
+    pub(super) fn record_lease_lost(&mut self) {
         warn!(
             store = self.status.store,
             "this relay lost the lease, disconnected the store's clients and is a standby"
@@ -74,7 +74,7 @@ impl LeaseReporter {
         self.set_active(false);
     }
 
-    pub(super) fn released(&mut self) {
+    pub(super) fn record_lease_released(&mut self) {
         info!(store = self.status.store, "this relay released the lease");
         (self.status.holder, self.status.remaining_ms) = (None, 0);
         self.set_active(false);

@@ -13,7 +13,7 @@ use crate::engine::{EngineClock, EngineHandle, Poster};
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
-use crate::protocol::leased::{TermMail, TermOffer};
+use crate::protocol::leased::{LeaseTermMail, LeaseTermOffer};
 use crate::server::devices::{DeviceBuilder, accounts_config};
 use crate::server::sessions::STORE;
 use crate::server::{AllMail, sessions};
@@ -29,8 +29,8 @@ pub(super) struct TermRunner {
     pub(super) clock: EngineClock,
     pub(super) poster: Poster<AllMail>,
     /// One channel per core, or none if the session transport does not depend on the lease.
-    pub(super) sessions: Vec<Sender<TermOffer<Sessions>>>,
-    pub(super) devices: Option<(DeviceBuilder, Vec<Sender<TermOffer<Devices>>>)>,
+    pub(super) sessions: Vec<Sender<LeaseTermOffer<Sessions>>>,
+    pub(super) devices: Option<(DeviceBuilder, Vec<Sender<LeaseTermOffer<Devices>>>)>,
 }
 
 impl TermRunner {
@@ -44,7 +44,7 @@ impl TermRunner {
         match self.load(grant, term, in_use) {
             Ok(Some(store)) => {
                 let answer = |core, answer| {
-                    let mail = TermMail { term: Some(term.id()), mail: SessionMail::Store(answer) };
+                    let mail = LeaseTermMail { term: Some(term.id()), mail: SessionMail::Store(answer) };
                     self.poster.send_fanout(core, OneOf::Second(mail));
                 };
                 store.run(self.metrics.thread(STORE), answer, activate);
@@ -70,20 +70,25 @@ impl TermRunner {
         let mut store = (!self.sessions.is_empty()).then(|| LeasedStore::open(grant, Arc::clone(term))).transpose()?;
         if let Some(store) = &mut store {
             let cores = sessions::load(store, &self.config, &self.metrics, || self.clock.now())?;
-            offer(cores.into_iter(), &self.sessions, term, in_use);
+            send_protocols_to_cores(cores.into_iter(), &self.sessions, term, in_use);
         }
         if let Some((builder, offers)) = self.devices.as_ref().filter(|_| !term.has_ended()) {
             if let Err(error) = accounts_config(&self.config).mark_all_offline() {
                 warn!("cannot mark the previous relay's devices offline: {error}");
             }
-            offer(builder.build().map(|devices| devices.in_term(term.id())), offers, term, in_use);
+            send_protocols_to_cores(
+                builder.build().map(|devices| devices.for_lease_term(term.id())),
+                offers,
+                term,
+                in_use,
+            );
         }
         Ok(store)
     }
 
     /// Wakes each core, so that it checks the term.
     pub(super) fn wake_cores(&self) {
-        (0..).map(CoreId).take(self.config.cores).for_each(|core| _ = self.engine.rouse(core));
+        (0..).map(CoreId).take(self.config.cores).for_each(|core| _ = self.engine.wake_core(core));
     }
 
     /// Resets the gauges of the protocols' state, once the cores have dropped it.
@@ -102,13 +107,13 @@ impl TermRunner {
     }
 }
 
-fn offer<P>(
+fn send_protocols_to_cores<P>(
     protocols: impl Iterator<Item = P>,
-    cores: &[Sender<TermOffer<P>>],
+    cores: &[Sender<LeaseTermOffer<P>>],
     term: &Arc<LeaseTerm>,
     in_use: &Sender<()>,
 ) {
     for (protocol, core) in protocols.zip(cores) {
-        let _core_has_ended = core.send(TermOffer { protocol, term: Arc::clone(term), _in_use: in_use.clone() });
+        let _core_has_ended = core.send(LeaseTermOffer { protocol, term: Arc::clone(term), _in_use: in_use.clone() });
     }
 }

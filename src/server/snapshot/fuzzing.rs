@@ -35,7 +35,7 @@ pub fn fuzz_snapshot(input: &[u8]) {
     };
     let sum = crc32fast::hash(content);
     let mut file = [content, format!("{{\"crc32\":\"{sum:08x}\"}}\n").as_bytes()].concat();
-    let first = RestoredRelay::of(&file, &limits, choice(6));
+    let first = RestoredRelay::from_snapshot(&file, &limits, choice(6));
     let events = first.events();
     assert!(first.directories.iter().map(Directory::held_bytes).sum::<usize>() <= limits.replay_bytes_max);
     assert!(events.values().all(|events| events.len() <= limits.buffer_events_max));
@@ -43,7 +43,7 @@ pub fn fuzz_snapshot(input: &[u8]) {
     // A relay that could read only part of a snapshot must write a valid one too.
     let mut saved = Vec::new();
     encode(&mut saved, &first.directories, &first.claims).expect("writing to memory succeeds");
-    let second = RestoredRelay::of(&saved, &Limits::default(), 2);
+    let second = RestoredRelay::from_snapshot(&saved, &Limits::default(), 2);
     second.result.as_ref().expect("the relay reads its own snapshot");
     assert_eq!(second.events(), events);
     assert_eq!(format!("{:?}", second.claims.save()), format!("{:?}", first.claims.save()));
@@ -52,14 +52,14 @@ pub fn fuzz_snapshot(input: &[u8]) {
         assert!(events.len() <= limits.sessions_max);
         file[sum as usize % content.len()] ^= 1 << (sum >> 29);
         for damaged in [&file, &saved[..sum as usize % saved.len()]] {
-            let relay = RestoredRelay::of(damaged, &limits, 1);
+            let relay = RestoredRelay::from_snapshot(damaged, &limits, 1);
             assert!(relay.result.is_err() && relay.events().is_empty() && relay.claims.save().is_empty());
         }
     }
 }
 
 impl RestoredRelay {
-    fn of(file: &[u8], limits: &Limits, cores: usize) -> Self {
+    fn from_snapshot(file: &[u8], limits: &Limits, cores: usize) -> Self {
         let owners = Owners::with_keys(cores, (1, 2));
         let shared = Arc::new(Shared { owners, instance: "1".into(), ..Shared::new(limits.clone(), cores, false) });
         let owner = |core: CoreId| Owner::new(core, Arc::clone(&shared), Arc::default());
@@ -67,8 +67,8 @@ impl RestoredRelay {
         let result = read(Cursor::new(file), &mut owners.iter_mut().collect::<Vec<_>>(), &claims).map(drop);
         let (sender, directories) = crossbeam_channel::bounded(cores);
         for mut owner in owners {
-            owner.leave_to(sender.clone());
-            owner.end();
+            owner.set_snapshot_sender(sender.clone());
+            owner.stop();
         }
         Self { result, directories: directories.try_iter().collect(), claims }
     }
@@ -77,8 +77,8 @@ impl RestoredRelay {
     fn events(&self) -> BTreeMap<&str, Vec<(u64, Vec<u8>)>> {
         let mut events = BTreeMap::<_, Vec<_>>::new();
         for directory in &self.directories {
-            for (_, id) in directory.held() {
-                let (name, _) = directory.find_held(id).expect("the session is held");
+            for (_, id) in directory.oldest_first() {
+                let (name, _) = directory.name_and_buffer(id).expect("the session is held");
                 directory.scan(id, ScanOrder::ArrivedAfter(0), &mut |event| {
                     events.entry(name).or_default().push((event.arrival, event.raw.to_vec()));
                     true

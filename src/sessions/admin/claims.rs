@@ -1,18 +1,19 @@
 //! Lets only one request at a time, on any core, redrive or delete a dead letter.
 
+pub use crate::sessions::compat::admin_claims::*;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The ids of the claimed dead letters, shared by all cores.
 #[derive(Debug, Clone, Default)]
-pub struct LetterClaims(Arc<Mutex<HashSet<String>>>);
+pub struct DeadLetterClaims(Arc<Mutex<HashSet<String>>>);
 
-impl LetterClaims {
+impl DeadLetterClaims {
     /// Claims a dead letter. Returns `None` if it is already claimed.
     #[must_use]
-    pub fn claim(&self, id: String) -> Option<LetterClaim> {
+    pub fn claim(&self, id: String) -> Option<DeadLetterClaim> {
         let claim = self.lock().insert(id.clone());
-        claim.then(|| LetterClaim { claims: self.clone(), id })
+        claim.then(|| DeadLetterClaim { claims: self.clone(), id })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashSet<String>> {
@@ -22,12 +23,12 @@ impl LetterClaims {
 
 /// Exclusive access to a dead letter, released on drop.
 #[derive(Debug)]
-pub struct LetterClaim {
-    claims: LetterClaims,
+pub struct DeadLetterClaim {
+    claims: DeadLetterClaims,
     id: String,
 }
 
-impl Drop for LetterClaim {
+impl Drop for DeadLetterClaim {
     fn drop(&mut self) {
         self.claims.lock().remove(&self.id);
     }
@@ -39,7 +40,7 @@ mod tests {
 
     #[test]
     fn claim_is_exclusive_until_dropped() {
-        let claims = LetterClaims::default();
+        let claims = DeadLetterClaims::default();
         let first = claims.claim("a".to_owned());
         assert!(first.is_some() && claims.claim("a".to_owned()).is_none() && claims.claim("b".to_owned()).is_some());
         drop(first);

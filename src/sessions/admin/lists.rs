@@ -6,14 +6,15 @@
 use std::borrow::Cow;
 
 use crate::engine::service::Response;
-use crate::protocol::moment::date_time;
+use crate::protocol::moment::format_rfc3339;
 use crate::sessions::mail::notice::SessionNotice;
 use crate::store::DeadLetterRow;
-use crate::wire::http1::answer::json_response;
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{ObjectWriter, array};
 use crate::wire::url::Target;
 
 use super::super::error;
+pub use crate::sessions::compat::admin_lists::*;
 
 /// The most bytes of records in a page. The first record is included even if it is larger.
 pub const LIST_BYTES_MAX: usize = 1 << 20;
@@ -33,7 +34,7 @@ pub enum AdminList {
 
 /// A request for one page of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListAsk {
+pub struct ListRequest {
     /// The list.
     pub of: AdminList,
     /// The tenant, or `None` for all.
@@ -53,7 +54,7 @@ pub struct ListPart {
     records: Vec<(String, Vec<u8>)>,
     bytes: usize,
     more: bool,
-    /// Set only by `sessions/mail/released.rs`, in a part that belongs to no list.
+    /// Set only by `sessions/mail/notice_encoding.rs`, in a part that belongs to no list.
     notice: Option<Box<SessionNotice>>,
 }
 
@@ -70,7 +71,7 @@ pub struct ListedPage {
     pub next: Option<String>,
 }
 
-impl ListAsk {
+impl ListRequest {
     /// Parses a request's query string.
     ///
     /// # Errors
@@ -80,30 +81,29 @@ impl ListAsk {
             target
                 .first(name)
                 .transpose()
-                .map_err(|_| error::refusal(400, format!("{name}: must be percent-encoded UTF-8")))
+                .map_err(|_| error::error_response(400, format!("{name}: must be percent-encoded UTF-8")))
         };
         let owned = |text: Option<Cow<'_, str>>| text.map(Cow::into_owned);
         let [default, most] = LIMITS;
-        let limit = match text("limit")? {
-            None => default,
-            Some(limit) => limit
-                .parse()
-                .ok()
-                .filter(|limit| (1..=most).contains(limit))
-                .ok_or_else(|| error::refusal(400, format!("limit: must be a whole number from 1 to {most}")))?,
-        };
+        let limit =
+            match text("limit")? {
+                None => default,
+                Some(limit) => limit.parse().ok().filter(|limit| (1..=most).contains(limit)).ok_or_else(|| {
+                    error::error_response(400, format!("limit: must be a whole number from 1 to {most}"))
+                })?,
+            };
         Ok(Self { of, tenant: owned(text("tenant_id")?), after: owned(text("after")?), limit })
     }
 
     /// Returns whether the request includes the records of `tenant`.
     #[must_use]
-    pub fn is_of(&self, tenant: Option<&str>) -> bool {
+    pub fn includes_tenant(&self, tenant: Option<&str>) -> bool {
         self.tenant.is_none() || self.tenant.as_deref() == tenant
     }
 }
 
 impl ListPart {
-    pub(in crate::sessions) fn carrying(notice: SessionNotice) -> Self {
+    pub(in crate::sessions) fn from_notice(notice: SessionNotice) -> Self {
         Self { notice: Some(Box::new(notice)), ..Self::default() }
     }
 
@@ -117,12 +117,12 @@ impl ListPart {
 
     /// Creates an empty part of a list that has `total` records.
     #[must_use]
-    pub fn of(total: u64) -> Self {
+    pub fn with_total(total: u64) -> Self {
         Self { total, ..Self::default() }
     }
 
     /// Appends a record. Keys must ascend. Returns false, without appending, if the part is full.
-    pub fn push(&mut self, ask: &ListAsk, key: String, record: Vec<u8>) -> bool {
+    pub fn push(&mut self, ask: &ListRequest, key: String, record: Vec<u8>) -> bool {
         let bytes = self.bytes + record.len();
         if self.records.len() >= ask.limit || (bytes > LIST_BYTES_MAX && !self.records.is_empty()) {
             self.more = true;
@@ -136,7 +136,7 @@ impl ListPart {
 
 /// Merges the cores' parts into one page.
 #[must_use]
-pub fn merge(ask: &ListAsk, parts: Vec<ListPart>) -> ListedPage {
+pub fn merge(ask: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
     let total = parts.iter().map(|part| part.total).sum();
     // The page must end at the last key of a truncated part, because that core's next key is unknown.
     let known_to =
@@ -176,17 +176,17 @@ impl ListedPage {
 
 /// Builds a page of dead letters from database rows.
 #[must_use]
-pub fn dead_letters(total: u64, rows: &[DeadLetterRow], more: bool) -> ListedPage {
+pub fn dead_letter_page(total: u64, rows: &[DeadLetterRow], more: bool) -> ListedPage {
     let next = rows.last().filter(|_| more).map(|row| row.id.clone());
-    ListedPage { name: "deadLettered", total, records: rows.iter().map(dead_letter).collect(), next }
+    ListedPage { name: "deadLettered", total, records: rows.iter().map(serialize_dead_letter).collect(), next }
 }
 
 /// Serializes a dead letter: its id, session and creation time, followed by the members of its payload.
-fn dead_letter(row: &DeadLetterRow) -> Vec<u8> {
+fn serialize_dead_letter(row: &DeadLetterRow) -> Vec<u8> {
     let mut record = ObjectWriter::with_capacity(row.payload.len() + 160);
     record.string("id", &row.id);
     record.string("session_id", &row.session);
-    record.string("created_at", &date_time(row.created_at_ms));
+    record.string("created_at", &format_rfc3339(row.created_at_ms));
     let mut record = record.unfinished();
     record.push(b',');
     record.extend_from_slice(row.payload.get(1..).unwrap_or(b"}"));
@@ -197,37 +197,38 @@ fn dead_letter(row: &DeadLetterRow) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn ask(limit: usize) -> ListAsk {
-        ListAsk { of: AdminList::Pending, tenant: None, after: None, limit }
+    fn list_request(limit: usize) -> ListRequest {
+        ListRequest { of: AdminList::Pending, tenant: None, after: None, limit }
     }
 
-    fn part(keys: &[&str], more: bool) -> ListPart {
+    fn list_part(keys: &[&str], more: bool) -> ListPart {
         let records = keys.iter().map(|key| ((*key).to_owned(), key.as_bytes().to_vec())).collect();
         ListPart { total: keys.len() as u64, records, more, ..ListPart::default() }
     }
 
-    fn merged(limit: usize, parts: Vec<ListPart>) -> (String, Option<String>) {
-        let page = merge(&ask(limit), parts);
+    fn merged_page(limit: usize, parts: Vec<ListPart>) -> (String, Option<String>) {
+        let page = merge(&list_request(limit), parts);
         (String::from_utf8(page.records.join(&b' ')).unwrap(), page.next)
     }
 
     #[test]
     fn merged_page_has_the_lowest_keys_without_gaps() {
-        let all = || vec![part(&["a", "d"], false), part(&["b", "c"], false)];
-        assert_eq!(merged(9, all()), ("a b c d".to_owned(), None));
-        assert_eq!(merged(3, all()), ("a b c".to_owned(), Some("c".to_owned())));
+        let all = || vec![list_part(&["a", "d"], false), list_part(&["b", "c"], false)];
+        assert_eq!(merged_page(9, all()), ("a b c d".to_owned(), None));
+        assert_eq!(merged_page(3, all()), ("a b c".to_owned(), Some("c".to_owned())));
         // The second core's next key after c might precede d.
-        let more = vec![part(&["a", "d"], false), part(&["b", "c"], true)];
-        assert_eq!(merged(9, more), ("a b c".to_owned(), Some("c".to_owned())));
-        assert_eq!(merged(9, vec![part(&["a"], true)]), ("a".to_owned(), Some("a".to_owned())));
+        let more = vec![list_part(&["a", "d"], false), list_part(&["b", "c"], true)];
+        assert_eq!(merged_page(9, more), ("a b c".to_owned(), Some("c".to_owned())));
+        assert_eq!(merged_page(9, vec![list_part(&["a"], true)]), ("a".to_owned(), Some("a".to_owned())));
     }
 
     #[test]
     fn list_query_is_parsed_and_invalid_values_get_400() {
-        let read =
-            |query| ListAsk::read(AdminList::Pending, Target { path: "/", query }).map_err(|refused| refused.status);
-        assert_eq!(read(""), Ok(ask(100)));
-        let expected = ListAsk { tenant: Some("t".to_owned()), after: Some("k".to_owned()), ..ask(7) };
+        let read = |query| {
+            ListRequest::read(AdminList::Pending, Target { path: "/", query }).map_err(|refused| refused.status)
+        };
+        assert_eq!(read(""), Ok(list_request(100)));
+        let expected = ListRequest { tenant: Some("t".to_owned()), after: Some("k".to_owned()), ..list_request(7) };
         assert_eq!(read("limit=7&after=k&tenant_id=t"), Ok(expected));
         for query in ["limit=0", "limit=1001", "limit=x", "limit=", "after=%zz"] {
             assert_eq!(read(query), Err(400), "{query}");

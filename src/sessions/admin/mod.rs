@@ -1,6 +1,6 @@
 //! The admin API (protocol §6): lists pending deliveries, subscriptions and dead letters, and redrives or deletes them.
 //!
-//! Pending deliveries and subscriptions are gathered from all cores and merged by key (`protocol/gather.rs`). Dead
+//! Pending deliveries and subscriptions are gathered from all cores and merged by key (`protocol/scatter_gather.rs`). Dead
 //! letters exist only in the database.
 //!
 //! Invariants: a redriven dead letter is deleted only after its new deliveries are stored, and a success response
@@ -8,35 +8,36 @@
 
 pub mod claims;
 pub mod lists;
-pub mod questions;
+pub mod queries;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Response};
-use crate::protocol::gather::{GatherStep, Gathering, Gatherings};
-use crate::store::{DeadLetterRow, Edit, Found, Question, SessionLetters, StoreHandle, StoreQuery};
-use crate::wire::http1::answer::json_response;
+use crate::protocol::scatter_gather::{GatherQueue, GatherStep, ScatterGather};
+use crate::store::{DeadLetterRow, DeliveryQuery, Edit, QueryResult, SessionDeadLetterQuery, StoreHandle, StoreQuery};
+use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
 use super::error;
 use super::mail::{Outbound, SessionMail};
 use super::shared::SessionsShared;
-use claims::{LetterClaim, LetterClaims};
-use lists::{AdminList, LIST_BYTES_MAX, ListAsk, ListPart};
-use questions::{AdminAsk, AdminPart};
+pub use crate::sessions::compat::admin::*;
+use claims::{DeadLetterClaim, DeadLetterClaims};
+use lists::{AdminList, LIST_BYTES_MAX, ListPart, ListRequest};
+use queries::{AdminPart, AdminQuery};
 
 /// A response that is being assembled from all cores' replies.
 #[derive(Debug)]
-pub enum Gathered {
+pub enum PartialResponse {
     /// A page of a list.
-    List(Arc<ListAsk>, Vec<ListPart>),
+    List(Arc<ListRequest>, Vec<ListPart>),
     /// A redrive of a dead letter.
     Redrive {
         /// The dead letter.
         letter: Arc<DeadLetterRow>,
         /// Excludes other requests from the dead letter.
-        claim: LetterClaim,
+        claim: DeadLetterClaim,
         /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
         is_afresh: bool,
         /// How many subscriptions received the event.
@@ -48,24 +49,24 @@ pub enum Gathered {
     /// [`AdminPart::Unsubscribed`]).
     Unsubscribe(Arc<str>, Option<Arc<str>>, Option<bool>),
     /// A tenant's statistics: the query for its pending deliveries, the replies, and its number of dead letters.
-    Stats(Arc<ListAsk>, Vec<ListPart>, u64),
+    Stats(Arc<ListRequest>, Vec<ListPart>, u64),
 }
 
-impl Gathering for Gathered {
-    type Ask = AdminAsk;
+impl ScatterGather for PartialResponse {
+    type Query = AdminQuery;
     type Part = AdminPart;
 
-    fn begin(&mut self) -> AdminAsk {
+    fn first_query(&mut self) -> AdminQuery {
         match self {
-            Self::Unsubscribe(id, tenant, _) => AdminAsk::Unsubscribe(Arc::clone(id), tenant.clone()),
-            Self::List(ask, _) | Self::Stats(ask, ..) => AdminAsk::List(Arc::clone(ask)),
+            Self::Unsubscribe(id, tenant, _) => AdminQuery::Unsubscribe(Arc::clone(id), tenant.clone()),
+            Self::List(ask, _) | Self::Stats(ask, ..) => AdminQuery::List(Arc::clone(ask)),
             Self::Redrive { letter, is_afresh, .. } => {
-                AdminAsk::Redrive { letter: Arc::clone(letter), is_afresh: *is_afresh }
+                AdminQuery::Redrive { letter: Arc::clone(letter), is_afresh: *is_afresh }
             }
         }
     }
 
-    fn take(&mut self, part: AdminPart) {
+    fn merge_reply(&mut self, part: AdminPart) {
         match (self, part) {
             (Self::List(_, parts) | Self::Stats(_, parts, _), AdminPart::List(part)) => parts.push(part),
             (Self::Redrive { taken, is_refused, .. }, AdminPart::Redriven(more)) => {
@@ -81,37 +82,37 @@ impl Gathering for Gathered {
         }
     }
 
-    fn next_query(&mut self) -> Option<AdminAsk> {
+    fn next_query(&mut self) -> Option<AdminQuery> {
         None
     }
 }
 
 #[derive(Debug)]
-enum LetterQueryPurpose {
+enum DeadLetterQueryPurpose {
     /// Respond with the page that was read. A given total replaces the count of all dead letters.
     List(Option<u64>),
     /// Count a tenant's dead letters, then respond with this page or else with the tenant's statistics.
-    Count(Option<ListAsk>),
+    Count(Option<ListRequest>),
     /// Count a session's dead letters, then respond with this page.
-    SessionCount(SessionLetters),
+    SessionCount(SessionDeadLetterQuery),
     Redrive {
-        claim: LetterClaim,
+        claim: DeadLetterClaim,
         to_all: bool,
     },
-    Drop(LetterClaim),
+    Drop(DeadLetterClaim),
     /// Check the dead letter's tenant before claiming it. Holds `to_all` for a redrive, or `None` for a deletion.
     Ownership(Option<bool>),
 }
 
 /// A request that waits for a dead letter's deletion to be stored.
 #[derive(Debug)]
-struct LetterDeletion {
+struct DeadLetterDeletion {
     conn: ConnId,
     /// The response if the commit succeeds.
     success: Response,
     /// The error message if it fails.
     failure: &'static str,
-    _claim: LetterClaim,
+    _claim: DeadLetterClaim,
 }
 
 const NOT_WRITABLE: &str = "the relay cannot write to its database; retry later";
@@ -124,17 +125,17 @@ pub struct Admin {
     core: CoreId,
     cores: usize,
     store: StoreHandle,
-    gatherings: Gatherings<Gathered>,
+    gatherings: GatherQueue<PartialResponse>,
     /// Queries to the store by token, each with the tenant that its request is confined to.
-    queries: HashMap<u64, (ConnId, LetterQueryPurpose, Option<String>)>,
+    queries: HashMap<u64, (ConnId, DeadLetterQueryPurpose, Option<String>)>,
     tokens: u64,
     /// The connections that await a response.
     clients: HashSet<ConnId>,
     /// Dead letter deletions that have not been passed to the ledger yet.
     deletions: Vec<Edit>,
-    claims: LetterClaims,
+    claims: DeadLetterClaims,
     /// In the order of their commits.
-    deleting: VecDeque<LetterDeletion>,
+    deleting: VecDeque<DeadLetterDeletion>,
 }
 
 /// The lowest store query token of the admin API. Lower tokens belong to the owner.
@@ -149,7 +150,7 @@ impl Admin {
             core,
             cores,
             store,
-            gatherings: Gatherings::default(),
+            gatherings: GatherQueue::default(),
             queries: HashMap::new(),
             tokens: FIRST_TOKEN,
             clients: HashSet::new(),
@@ -160,34 +161,39 @@ impl Admin {
     }
 
     /// Starts listing pending deliveries or subscriptions.
-    pub fn list(&mut self, conn: ConnId, ask: ListAsk) {
+    pub fn list(&mut self, conn: ConnId, ask: ListRequest) {
         self.clients.insert(conn);
-        self.gatherings.push(conn, Gathered::List(Arc::new(ask), Vec::new()));
+        self.gatherings.push(conn, PartialResponse::List(Arc::new(ask), Vec::new()));
     }
 
     /// Starts listing dead letters.
-    pub fn list_dead_letters(&mut self, conn: ConnId, ask: ListAsk) {
-        self.page_dead_letters(conn, ask, None);
+    pub fn list_dead_letters(&mut self, conn: ConnId, ask: ListRequest) {
+        self.query_dead_letter_page(conn, ask, None);
     }
 
     /// Counts a tenant's dead letters. Then responds with a page of them, or with the tenant's statistics.
-    pub(crate) fn count_for(&mut self, conn: ConnId, tenant: &str, page: Option<ListAsk>) {
-        self.ask(conn, LetterQueryPurpose::Count(page), Question::DeadLetterCount(tenant.to_owned()), Some(tenant));
+    pub(crate) fn count_tenant_dead_letters(&mut self, conn: ConnId, tenant: &str, page: Option<ListRequest>) {
+        self.query_store(
+            conn,
+            DeadLetterQueryPurpose::Count(page),
+            DeliveryQuery::DeadLetterCount(tenant.to_owned()),
+            Some(tenant),
+        );
     }
 
     /// Counts the dead letters of one session, then responds with a page of them.
-    pub(crate) fn list_session_letters(&mut self, conn: ConnId, session: &str, ask: ListAsk) {
-        let ListAsk { tenant, after, limit, .. } = ask;
+    pub(crate) fn list_session_dead_letters(&mut self, conn: ConnId, session: &str, ask: ListRequest) {
+        let ListRequest { tenant, after, limit, .. } = ask;
         let (session, after) = (session.to_owned(), after.unwrap_or_default());
-        let page = SessionLetters { session, tenant, after, limit, bytes_max: LIST_BYTES_MAX };
-        let token = self.register(conn, LetterQueryPurpose::SessionCount(page.clone()), None);
+        let page = SessionDeadLetterQuery { session, tenant, after, limit, bytes_max: LIST_BYTES_MAX };
+        let token = self.register_query(conn, DeadLetterQueryPurpose::SessionCount(page.clone()), None);
         self.store.query(self.core, token, StoreQuery::SessionLetterCount(page));
     }
 
-    fn page_dead_letters(&mut self, conn: ConnId, ask: ListAsk, total: Option<u64>) {
-        let ListAsk { tenant, after, limit, .. } = ask;
-        let question = Question::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
-        self.ask(conn, LetterQueryPurpose::List(total), question, None);
+    fn query_dead_letter_page(&mut self, conn: ConnId, ask: ListRequest, total: Option<u64>) {
+        let ListRequest { tenant, after, limit, .. } = ask;
+        let question = DeliveryQuery::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
+        self.query_store(conn, DeadLetterQueryPurpose::List(total), question, None);
     }
 
     /// Starts redriving a dead letter to its own session.
@@ -195,16 +201,16 @@ impl Admin {
     /// # Errors
     /// 409 if another request has claimed the dead letter.
     pub fn redrive(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
-        self.redrive_to(conn, id, false, None)
+        self.start_redrive(conn, id, false, None)
     }
 
     pub(crate) fn unsubscribe(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) {
         self.clients.insert(conn);
-        self.gatherings.push(conn, Gathered::Unsubscribe(id.into(), tenant.map(Arc::from), Some(false)));
+        self.gatherings.push(conn, PartialResponse::Unsubscribe(id.into(), tenant.map(Arc::from), Some(false)));
     }
 
     /// Redrives a dead letter to its own session, or to all matching tracked subscriptions of its tenant.
-    pub(crate) fn redrive_to(
+    pub(crate) fn start_redrive(
         &mut self,
         conn: ConnId,
         id: &str,
@@ -212,10 +218,10 @@ impl Admin {
         tenant: Option<&str>,
     ) -> Result<(), Response> {
         let why = match tenant {
-            Some(_) => LetterQueryPurpose::Ownership(Some(to_all)),
-            None => LetterQueryPurpose::Redrive { claim: self.claim(id)?, to_all },
+            Some(_) => DeadLetterQueryPurpose::Ownership(Some(to_all)),
+            None => DeadLetterQueryPurpose::Redrive { claim: self.claim_dead_letter(id)?, to_all },
         };
-        self.ask(conn, why, Question::DeadLetter(id.to_owned()), tenant);
+        self.query_store(conn, why, DeliveryQuery::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
 
@@ -224,32 +230,43 @@ impl Admin {
     /// # Errors
     /// 409 if another request has claimed the dead letter.
     pub fn drop_dead_letter(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
-        self.drop_within(conn, id, None)
+        self.drop_tenant_dead_letter(conn, id, None)
     }
 
     /// Deletes a dead letter. If `tenant` is given, the dead letter must belong to it.
-    pub(crate) fn drop_within(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) -> Result<(), Response> {
+    pub(crate) fn drop_tenant_dead_letter(
+        &mut self,
+        conn: ConnId,
+        id: &str,
+        tenant: Option<&str>,
+    ) -> Result<(), Response> {
         let why = if tenant.is_some() {
-            LetterQueryPurpose::Ownership(None)
+            DeadLetterQueryPurpose::Ownership(None)
         } else {
-            LetterQueryPurpose::Drop(self.claim(id)?)
+            DeadLetterQueryPurpose::Drop(self.claim_dead_letter(id)?)
         };
-        self.ask(conn, why, Question::DeadLetter(id.to_owned()), tenant);
+        self.query_store(conn, why, DeliveryQuery::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
 
-    fn claim(&self, id: &str) -> Result<LetterClaim, Response> {
+    fn claim_dead_letter(&self, id: &str) -> Result<DeadLetterClaim, Response> {
         self.claims
             .claim(id.to_owned())
-            .ok_or_else(|| error::refusal(409, "another request is resending or deleting this dead letter"))
+            .ok_or_else(|| error::error_response(409, "another request is resending or deleting this dead letter"))
     }
 
-    fn ask(&mut self, conn: ConnId, why: LetterQueryPurpose, question: Question, tenant: Option<&str>) {
-        let token = self.register(conn, why, tenant);
-        self.store.ask(self.core, token, question);
+    fn query_store(
+        &mut self,
+        conn: ConnId,
+        why: DeadLetterQueryPurpose,
+        question: DeliveryQuery,
+        tenant: Option<&str>,
+    ) {
+        let token = self.register_query(conn, why, tenant);
+        self.store.send_query(self.core, token, question);
     }
 
-    fn register(&mut self, conn: ConnId, why: LetterQueryPurpose, tenant: Option<&str>) -> u64 {
+    fn register_query(&mut self, conn: ConnId, why: DeadLetterQueryPurpose, tenant: Option<&str>) -> u64 {
         self.clients.insert(conn);
         self.tokens += 1;
         self.queries.insert(self.tokens, (conn, why, tenant.map(str::to_owned)));
@@ -257,98 +274,105 @@ impl Admin {
     }
 
     /// Handles the result of a store query. Returns the response if the request is complete.
-    pub fn on_found(&mut self, token: u64, found: Option<Found>) -> Option<(ConnId, Response)> {
-        self.handle_found(token, found).inspect(|(conn, _)| _ = self.clients.remove(conn))
+    pub fn on_query_result(&mut self, token: u64, found: Option<QueryResult>) -> Option<(ConnId, Response)> {
+        self.handle_query_result(token, found).inspect(|(conn, _)| _ = self.clients.remove(conn))
     }
 
-    fn handle_found(&mut self, token: u64, found: Option<Found>) -> Option<(ConnId, Response)> {
+    fn handle_query_result(&mut self, token: u64, found: Option<QueryResult>) -> Option<(ConnId, Response)> {
         let (conn, asked, tenant) = self.queries.remove(&token)?;
         let (mut rows, more, count) = match found {
-            Some(Found::DeadLetters { rows, more }) => (rows, more, 0),
-            Some(Found::Count(count)) => (Vec::new(), false, count),
-            _ => return Some((conn, error::refusal(500, "cannot read the dead letters; see the relay's log"))),
+            Some(QueryResult::DeadLetters { rows, more }) => (rows, more, 0),
+            Some(QueryResult::Count(count)) => (Vec::new(), false, count),
+            _ => return Some((conn, error::error_response(500, "cannot read the dead letters; see the relay's log"))),
         };
         rows.retain(|row| tenant.is_none() || row.tenant == tenant);
         match asked {
-            LetterQueryPurpose::Ownership(redrive) => {
+            DeadLetterQueryPurpose::Ownership(redrive) => {
                 let begun = match (rows.first(), redrive) {
-                    (None, _) => Err(unknown()),
-                    (Some(letter), Some(to_all)) => self.redrive_to(conn, &letter.id, to_all, None),
+                    (None, _) => Err(dead_letter_not_found()),
+                    (Some(letter), Some(to_all)) => self.start_redrive(conn, &letter.id, to_all, None),
                     (Some(letter), None) => self.drop_dead_letter(conn, &letter.id),
                 };
                 begun.err().map(|refusal| (conn, refusal))
             }
-            LetterQueryPurpose::Count(Some(page)) => {
-                self.page_dead_letters(conn, page, Some(count));
+            DeadLetterQueryPurpose::Count(Some(page)) => {
+                self.query_dead_letter_page(conn, page, Some(count));
                 None
             }
-            LetterQueryPurpose::SessionCount(page) => {
-                let token = self.register(conn, LetterQueryPurpose::List(Some(count)), None);
+            DeadLetterQueryPurpose::SessionCount(page) => {
+                let token = self.register_query(conn, DeadLetterQueryPurpose::List(Some(count)), None);
                 self.store.query(self.core, token, StoreQuery::SessionLetters(page));
                 None
             }
-            LetterQueryPurpose::Count(None) => {
-                let pending = ListAsk { of: AdminList::Pending, tenant, after: None, limit: 1 };
-                self.gatherings.push(conn, Gathered::Stats(Arc::new(pending), Vec::new(), count));
+            DeadLetterQueryPurpose::Count(None) => {
+                let pending = ListRequest { of: AdminList::Pending, tenant, after: None, limit: 1 };
+                self.gatherings.push(conn, PartialResponse::Stats(Arc::new(pending), Vec::new(), count));
                 None
             }
-            LetterQueryPurpose::List(total) => {
-                Some((conn, lists::dead_letters(total.unwrap_or(self.store.dead_letters()), &rows, more).response()))
-            }
-            LetterQueryPurpose::Redrive { claim, to_all } => {
-                let Some(letter) = rows.into_iter().next().map(Arc::new) else { return Some((conn, unknown())) };
-                let redrive = Gathered::Redrive { letter, claim, is_afresh: to_all, taken: 0, is_refused: false };
+            DeadLetterQueryPurpose::List(total) => Some((
+                conn,
+                lists::dead_letter_page(total.unwrap_or(self.store.dead_letters()), &rows, more).response(),
+            )),
+            DeadLetterQueryPurpose::Redrive { claim, to_all } => {
+                let Some(letter) = rows.into_iter().next().map(Arc::new) else {
+                    return Some((conn, dead_letter_not_found()));
+                };
+                let redrive =
+                    PartialResponse::Redrive { letter, claim, is_afresh: to_all, taken: 0, is_refused: false };
                 self.gatherings.push(conn, redrive);
                 None
             }
-            LetterQueryPurpose::Drop(claim) => {
-                let Some(letter) = rows.into_iter().next() else { return Some((conn, unknown())) };
-                let deletion = LetterDeletion { conn, success: no_content(), failure: NOT_WRITABLE, _claim: claim };
-                self.delete_letter(letter.id, deletion);
+            DeadLetterQueryPurpose::Drop(claim) => {
+                let Some(letter) = rows.into_iter().next() else { return Some((conn, dead_letter_not_found())) };
+                let deletion =
+                    DeadLetterDeletion { conn, success: no_content_response(), failure: NOT_WRITABLE, _claim: claim };
+                self.queue_dead_letter_deletion(letter.id, deletion);
                 None
             }
         }
     }
 
     /// Starts the next query of all cores if none is running.
-    pub fn go_on(&mut self, sent: &mut Outbound) {
-        if let Some(ask) = self.gatherings.begin(self.cores) {
-            self.send(sent, &ask);
+    pub fn start_next_query(&mut self, sent: &mut Outbound) {
+        if let Some(ask) = self.gatherings.start_next(self.cores) {
+            self.send_to_all_cores(sent, &ask);
         }
     }
 
-    fn send(&self, sent: &mut Outbound, ask: &AdminAsk) {
+    fn send_to_all_cores(&self, sent: &mut Outbound, ask: &AdminQuery) {
         let cores = (0..).map(CoreId).take(self.cores);
         sent.extend(cores.map(|core| (core, SessionMail::Ask(ask.clone()))));
     }
 
     /// Handles one core's reply. Returns the response once all cores have replied.
     pub fn on_part(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
-        self.handle_part(sent, part).inspect(|(conn, _)| _ = self.clients.remove(conn))
+        self.handle_core_reply(sent, part).inspect(|(conn, _)| _ = self.clients.remove(conn))
     }
 
-    fn handle_part(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
-        match self.gatherings.take(part, self.cores)? {
+    fn handle_core_reply(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
+        match self.gatherings.merge_reply(part, self.cores)? {
             GatherStep::Ask(ask) => {
-                self.send(sent, &ask);
+                self.send_to_all_cores(sent, &ask);
                 None
             }
-            GatherStep::Answer(conn, Gathered::Unsubscribe(_, _, found)) => Some(match found {
-                Some(true) => (conn, no_content()),
-                Some(false) => (conn, error::refusal(404, "no such subscription")),
-                None => (conn, error::refusal(503, NOT_WRITABLE)),
+            GatherStep::Answer(conn, PartialResponse::Unsubscribe(_, _, found)) => Some(match found {
+                Some(true) => (conn, no_content_response()),
+                Some(false) => (conn, error::error_response(404, "no such subscription")),
+                None => (conn, error::error_response(503, NOT_WRITABLE)),
             }),
-            GatherStep::Answer(conn, Gathered::Stats(ask, parts, dead_letters)) => {
+            GatherStep::Answer(conn, PartialResponse::Stats(ask, parts, dead_letters)) => {
                 let mut body = ObjectWriter::default();
                 body.number("pending", lists::merge(&ask, parts).total);
                 body.number("deadLettered", dead_letters);
                 Some((conn, json_response(200, Vec::new(), body.finish())))
             }
-            GatherStep::Answer(conn, Gathered::List(ask, parts)) => Some((conn, lists::merge(&ask, parts).response())),
-            GatherStep::Answer(conn, Gathered::Redrive { is_refused: true, .. }) => {
-                Some((conn, error::refusal(503, NOT_WRITABLE)))
+            GatherStep::Answer(conn, PartialResponse::List(ask, parts)) => {
+                Some((conn, lists::merge(&ask, parts).response()))
             }
-            GatherStep::Answer(conn, Gathered::Redrive { taken: 0, is_afresh, .. }) => {
+            GatherStep::Answer(conn, PartialResponse::Redrive { is_refused: true, .. }) => {
+                Some((conn, error::error_response(503, NOT_WRITABLE)))
+            }
+            GatherStep::Answer(conn, PartialResponse::Redrive { taken: 0, is_afresh, .. }) => {
                 let why = if is_afresh {
                     "no tracked subscription matches the dead letter's event; create one, then redrive (resend) \
                      the event"
@@ -356,34 +380,34 @@ impl Admin {
                     "cannot resend the dead letter: its session has no matching tracked subscription; subscribe \
                      again, or use to=all (--to-all) to resend it to other sessions"
                 };
-                Some((conn, error::refusal(409, why)))
+                Some((conn, error::error_response(409, why)))
             }
-            GatherStep::Answer(conn, Gathered::Redrive { letter, claim, taken, .. }) => {
+            GatherStep::Answer(conn, PartialResponse::Redrive { letter, claim, taken, .. }) => {
                 let mut body = ObjectWriter::default();
                 body.string("id", &letter.id);
                 body.number("subscriptions", taken as u64);
                 let success = json_response(202, Vec::new(), body.finish());
-                let deletion = LetterDeletion { conn, success, failure: RESENT_BUT_KEPT, _claim: claim };
-                self.delete_letter(letter.id.clone(), deletion);
+                let deletion = DeadLetterDeletion { conn, success, failure: RESENT_BUT_KEPT, _claim: claim };
+                self.queue_dead_letter_deletion(letter.id.clone(), deletion);
                 None
             }
         }
     }
 
-    fn delete_letter(&mut self, letter: String, deletion: LetterDeletion) {
+    fn queue_dead_letter_deletion(&mut self, letter: String, deletion: DeadLetterDeletion) {
         self.deletions.push(Edit::DropDeadLetter(letter));
         self.deleting.push_back(deletion);
     }
 
     /// Returns the response to the oldest deletion, whose commit has finished.
     pub(super) fn on_deleted(&mut self, is_stored: bool) -> Option<(ConnId, Response)> {
-        let LetterDeletion { conn, success, failure, .. } = self.deleting.pop_front()?;
+        let DeadLetterDeletion { conn, success, failure, .. } = self.deleting.pop_front()?;
         self.clients.remove(&conn);
-        Some((conn, if is_stored { success } else { error::refusal(503, failure) }))
+        Some((conn, if is_stored { success } else { error::error_response(503, failure) }))
     }
 
     /// Takes the dead letter deletions. They must be committed in this iteration.
-    pub fn settled(&mut self) -> impl Iterator<Item = Edit> + '_ {
+    pub fn take_deletions(&mut self) -> impl Iterator<Item = Edit> + '_ {
         self.deletions.drain(..)
     }
 
@@ -394,13 +418,13 @@ impl Admin {
     }
 
     /// Abandons the cross-core query of a client that has disconnected.
-    pub fn forget(&mut self, conn: ConnId) {
-        self.gatherings.forget(conn);
+    pub fn cancel_query(&mut self, conn: ConnId) {
+        self.gatherings.cancel(conn);
         self.clients.remove(&conn);
     }
 
     /// Takes the connections that await a response, before this value is dropped.
-    pub(super) fn abandon(&mut self) -> HashSet<ConnId> {
+    pub(super) fn take_waiting_clients(&mut self) -> HashSet<ConnId> {
         std::mem::take(&mut self.clients)
     }
 
@@ -417,10 +441,10 @@ impl Admin {
     }
 }
 
-fn unknown() -> Response {
-    error::refusal(404, "no such dead letter")
+fn dead_letter_not_found() -> Response {
+    error::error_response(404, "no such dead letter")
 }
 
-fn no_content() -> Response {
+fn no_content_response() -> Response {
     Response { status: 204, fields: Vec::new(), body: b"".as_slice().into(), close: false }
 }

@@ -14,7 +14,7 @@ mod splice;
 mod types;
 mod version;
 
-pub use parse::{EventReader, LineFault};
+pub use parse::{EventReader, LineError};
 pub use splice::DeliveryStamp;
 pub use types::TypeRule;
 
@@ -24,6 +24,7 @@ use crate::sessions::pending::lease::LeaseTerms;
 use crate::sessions::pending::retry::RetryPolicy;
 use crate::wire::json::{Kind, MemberSpan, Value};
 
+pub use crate::sessions::compat::event::*;
 use receipt::TrackingReceipt;
 pub(crate) use splice::AttemptStamp;
 use splice::Splice;
@@ -37,11 +38,11 @@ struct TextRange {
 }
 
 impl TextRange {
-    const fn value_of(member: &MemberSpan) -> Self {
+    const fn from_member_value(member: &MemberSpan) -> Self {
         Self { start: member.value_start, end: member.value_end }
     }
 
-    fn of(self, text: &str) -> &str {
+    fn slice(self, text: &str) -> &str {
         let found = text.get(self.start as usize..self.end as usize);
         debug_assert!(found.is_some(), "{self:?} is outside the event's text");
         found.unwrap_or_default()
@@ -113,14 +114,14 @@ impl SessionEvent {
     /// Returns the event as posted, or compacted if it had line breaks.
     #[must_use]
     pub fn json(&self) -> &str {
-        TextRange { start: 0, end: self.json_bytes }.of(&self.text)
+        TextRange { start: 0, end: self.json_bytes }.slice(&self.text)
     }
 
     /// Returns an unescaped member, or `None` if it is absent or null.
     #[must_use]
     pub fn member(&self, member: EventMember) -> Option<&str> {
         let place = self.members[member as usize];
-        (place.start > 0).then(|| place.of(&self.text))
+        (place.start > 0).then(|| place.slice(&self.text))
     }
 
     /// Returns `id`: 1 to 256 bytes without control characters.
@@ -144,8 +145,8 @@ impl SessionEvent {
     /// Returns `payload`, which may be any JSON value.
     #[must_use]
     pub fn payload(&self) -> Value<'_> {
-        let text = self.payload.of(&self.text);
-        let kind = text.bytes().next().and_then(Kind::of).unwrap_or(Kind::Null);
+        let text = self.payload.slice(&self.text);
+        let kind = text.bytes().next().and_then(Kind::from_first_byte).unwrap_or(Kind::Null);
         Value { kind, text, start: self.payload.start as usize }
     }
 
@@ -170,7 +171,7 @@ impl SessionEvent {
         self.version
     }
 
-    pub(crate) fn note_subscriber(&self) {
+    pub(crate) fn mark_subscriber_matched(&self) {
         self.lacks_subscriber.store(false, Ordering::Relaxed);
     }
 
@@ -180,7 +181,7 @@ impl SessionEvent {
     }
 
     /// Returns a copy with an empty receipt.
-    pub(crate) fn duplicate(&self) -> Self {
+    pub(crate) fn clone_with_empty_receipt(&self) -> Self {
         Self {
             text: self.text.clone(),
             retry: self.retry.clone(),

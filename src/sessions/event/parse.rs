@@ -9,10 +9,10 @@ use super::receipt::TrackingReceipt;
 use super::splice::Splice;
 use super::types::ADDED_IN_V02;
 use super::{EnvelopeVersion, EventMember, MEMBERS, SessionEvent, TextRange, TypeRule};
-use crate::sessions::error::{ErrorCode, SessionFault};
-use crate::sessions::mode::DeliveryMode;
+use crate::sessions::delivery_mode::DeliveryMode;
+use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::pending::retry::RetryPolicy;
-use crate::wire::json::{self, JsonFault, JsonFaultKind, Kind, MemberSpan, SlicedScan, Value};
+use crate::wire::json::{self, JsonError, JsonErrorKind, Kind, MemberSpan, SlicedScan, Value};
 use crate::wire::rfc3339;
 
 /// The maximum length of `id` and `tenant_id`, in bytes.
@@ -24,25 +24,25 @@ const KEPT_MEMBERS_MAX: usize = 1024;
 
 /// Why a line is not a valid event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LineFault {
+pub enum LineError {
     /// The line is not JSON, so the whole body is rejected.
-    Json(JsonFault),
+    Json(JsonError),
     /// This event alone is rejected.
-    Event(SessionFault),
+    Event(SessionProtocolError),
 }
 
-impl From<JsonFault> for LineFault {
+impl From<JsonError> for LineError {
     /// Converts a scanner error. Excessive nesting may still be valid JSON, so it rejects only that event.
-    fn from(fault: JsonFault) -> Self {
+    fn from(fault: JsonError) -> Self {
         match fault.kind {
-            JsonFaultKind::TooDeep => Self::Event(invalid(fault.to_string())),
+            JsonErrorKind::TooDeep => Self::Event(invalid_envelope_error(fault.to_string())),
             _ => Self::Json(fault),
         }
     }
 }
 
-impl From<SessionFault> for LineFault {
-    fn from(fault: SessionFault) -> Self {
+impl From<SessionProtocolError> for LineError {
+    fn from(fault: SessionProtocolError) -> Self {
         Self::Event(fault)
     }
 }
@@ -65,14 +65,14 @@ impl EventReader {
     ///
     /// # Errors
     /// The line is not JSON, or breaks a rule of §1.
-    pub fn read(&mut self, line: &[u8]) -> Result<SessionEvent, LineFault> {
+    pub fn read(&mut self, line: &[u8]) -> Result<SessionEvent, LineError> {
         self.members.clear();
         self.members.shrink_to(KEPT_MEMBERS_MAX);
         let members = &mut self.members;
         let root = json::scan_members(line, |member| members.push(member))?.root;
-        match on_one_line(root) {
+        match compact_to_one_line(root) {
             Some(object) => self.read(&object),
-            None => Ok(event(root, &self.members, self.types)?),
+            None => Ok(parse_event(root, &self.members, self.types)?),
         }
     }
 
@@ -80,11 +80,11 @@ impl EventReader {
     ///
     /// # Errors
     /// As for [`EventReader::read`].
-    pub fn finish(&mut self, line: &[u8], scan: &SlicedScan) -> Result<SessionEvent, LineFault> {
+    pub fn finish(&mut self, line: &[u8], scan: &SlicedScan) -> Result<SessionEvent, LineError> {
         let (document, members) = scan.finish(line)?;
-        match on_one_line(document.root) {
+        match compact_to_one_line(document.root) {
             Some(object) => self.read(&object),
-            None => Ok(event(document.root, members, self.types)?),
+            None => Ok(parse_event(document.root, members, self.types)?),
         }
     }
 }
@@ -92,7 +92,7 @@ impl EventReader {
 impl EventReader {
     /// Parses an event that the relay built or has already accepted. The JSON is not validated again, so the nesting
     /// limit does not apply: a dead letter contains a whole event.
-    pub fn read_again(&mut self, json: &[u8]) -> Option<SessionEvent> {
+    pub fn parse_trusted(&mut self, json: &[u8]) -> Option<SessionEvent> {
         let root = json::value_at(std::str::from_utf8(json).ok()?, 0)?;
         self.members.clear();
         self.members.extend(root.members().map(|member| MemberSpan {
@@ -104,12 +104,12 @@ impl EventReader {
             value_escaped: member.value.raw_string().is_some_and(|text| text.contains('\\')),
             kind: member.value.kind,
         }));
-        event(root, &self.members, TypeRule::Open).ok()
+        parse_event(root, &self.members, TypeRule::Open).ok()
     }
 }
 
 /// Returns the value without line breaks and leading whitespace, or `None` if it has neither.
-fn on_one_line(root: Value<'_>) -> Option<Cow<'_, [u8]>> {
+fn compact_to_one_line(root: Value<'_>) -> Option<Cow<'_, [u8]>> {
     let text = root.text.as_bytes();
     if json::has_line_break(text) {
         let mut compacted = Vec::with_capacity(text.len());
@@ -119,8 +119,8 @@ fn on_one_line(root: Value<'_>) -> Option<Cow<'_, [u8]>> {
     (root.start > 0).then_some(text.into())
 }
 
-fn invalid(message: impl Into<Cow<'static, str>>) -> SessionFault {
-    SessionFault::new(ErrorCode::InvalidEnvelope, message)
+fn invalid_envelope_error(message: impl Into<Cow<'static, str>>) -> SessionProtocolError {
+    SessionProtocolError::new(ErrorCode::InvalidEnvelope, message)
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -133,7 +133,7 @@ enum KnownMember {
 }
 
 impl KnownMember {
-    fn named(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "aep_version" => Self::Text(EventMember::Version),
             "id" => Self::Text(EventMember::Id),
@@ -182,16 +182,16 @@ const REQUIRED: [(EventMember, &str); 5] = [
 ];
 
 /// Validates the object `root`, whose members are `members`, and builds the event.
-fn event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Result<SessionEvent, SessionFault> {
+fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Result<SessionEvent, SessionProtocolError> {
     if root.kind != Kind::Object {
-        return Err(invalid("an event must be a JSON object"));
+        return Err(invalid_envelope_error("an event must be a JSON object"));
     }
     let mut envelope = Envelope::new(root.text);
-    envelope.find(members)?;
+    envelope.locate_members(members)?;
     envelope.check_strings()?;
     let expires_at = envelope.expires_at()?;
-    let (splice, retry) = envelope.delivery(members)?;
-    envelope.admit(types)?;
+    let (splice, retry) = envelope.parse_delivery(members)?;
+    envelope.check_acceptable(types)?;
     let Envelope { json, more, texts, payload, wants_tracking, sets_ack_timeout, version, .. } = envelope;
     let mut text = String::with_capacity(json.len() + more.len());
     text.push_str(json);
@@ -243,15 +243,15 @@ impl<'a> Envelope<'a> {
     }
 
     /// Locates the known members. Rejects repeated names, and string members of another type.
-    fn find(&mut self, members: &[MemberSpan]) -> Result<(), SessionFault> {
-        let repeated = |name: &str| Err(invalid(format!("repeated member: {}", quote_input(name))));
+    fn locate_members(&mut self, members: &[MemberSpan]) -> Result<(), SessionProtocolError> {
+        let repeated = |name: &str| Err(invalid_envelope_error(format!("repeated member: {}", quote_input(name))));
         let (mut seen, mut spec_version) = (0_u32, None);
         let mut others = HashSet::new();
         for (index, member) in members.iter().enumerate() {
-            let written = TextRange { start: member.name_start, end: member.name_end }.of(self.json);
+            let written = TextRange { start: member.name_start, end: member.name_end }.slice(self.json);
             // A name with a lone surrogate cannot be unescaped, so it is compared as written.
             let name = if member.name_escaped { json::unescape(written).or(Err(written)) } else { Ok(written.into()) };
-            let Some(known) = name.as_deref().ok().and_then(KnownMember::named) else {
+            let Some(known) = name.as_deref().ok().and_then(KnownMember::from_name) else {
                 if !others.insert(name) {
                     return repeated(written);
                 }
@@ -263,8 +263,8 @@ impl<'a> Envelope<'a> {
             }
             seen |= bit;
             match known {
-                KnownMember::Text(text) => self.texts[text as usize] = self.string(member, written)?,
-                KnownMember::Payload => self.payload = TextRange::value_of(member),
+                KnownMember::Text(text) => self.texts[text as usize] = self.read_string_member(member, written)?,
+                KnownMember::Payload => self.payload = TextRange::from_member_value(member),
                 KnownMember::Delivery => self.delivery = Some(index),
                 KnownMember::Authorization => self.has_credential = true,
                 KnownMember::SpecVersion => spec_version = Some(member),
@@ -273,86 +273,92 @@ impl<'a> Envelope<'a> {
         // Beside `aep_version`, `spec_version` is passed through like any unknown member.
         if let Some(member) = spec_version.filter(|_| self.texts[EventMember::Version as usize].start == 0) {
             self.version = EnvelopeVersion::V02;
-            self.texts[EventMember::Version as usize] = self.string(member, self.version.member())?;
+            self.texts[EventMember::Version as usize] = self.read_string_member(member, self.version.member_name())?;
         }
         Ok(())
     }
 
     /// Returns the range of a string member's unescaped text. Null counts as absent.
-    fn string(&mut self, member: &MemberSpan, name: &str) -> Result<TextRange, SessionFault> {
+    fn read_string_member(&mut self, member: &MemberSpan, name: &str) -> Result<TextRange, SessionProtocolError> {
         match member.kind {
             Kind::Null => return Ok(TextRange::default()),
             Kind::String => {}
-            _ => return Err(invalid(format!("{name} must be a string"))),
+            _ => return Err(invalid_envelope_error(format!("{name} must be a string"))),
         }
         let written = TextRange { start: member.value_start + 1, end: member.value_end - 1 };
         if !member.value_escaped {
             return Ok(written);
         }
-        let start = self.end();
-        json::unescape_into(written.of(self.json), &mut self.more)
-            .map_err(|_| invalid(format!("{name} must not hold invalid Unicode (a lone surrogate)")))?;
-        Ok(TextRange { start, end: self.end() })
+        let start = self.end_offset();
+        json::unescape_into(written.slice(self.json), &mut self.more)
+            .map_err(|_| invalid_envelope_error(format!("{name} must not hold invalid Unicode (a lone surrogate)")))?;
+        Ok(TextRange { start, end: self.end_offset() })
     }
 
     /// Returns a string member, or `""` if it is absent.
-    fn text(&self, member: EventMember) -> &str {
+    fn member_text(&self, member: EventMember) -> &str {
         let TextRange { start, end } = self.texts[member as usize];
         match start.checked_sub(self.json.len() as u32) {
-            Some(start) => TextRange { start, end: end - self.json.len() as u32 }.of(&self.more),
-            None => TextRange { start, end }.of(self.json),
+            Some(start) => TextRange { start, end: end - self.json.len() as u32 }.slice(&self.more),
+            None => TextRange { start, end }.slice(self.json),
         }
     }
 
     /// Checks that the required members are present, and that names and `created_at` are well-formed.
-    fn check_strings(&self) -> Result<(), SessionFault> {
-        let missing = REQUIRED.iter().find(|(member, _)| self.text(*member).is_empty()).map(|(_, name)| *name);
+    fn check_strings(&self) -> Result<(), SessionProtocolError> {
+        let missing = REQUIRED.iter().find(|(member, _)| self.member_text(*member).is_empty()).map(|(_, name)| *name);
         if let Some(name) = missing.or((self.payload.start == 0).then_some("payload")) {
-            return Err(invalid(format!("missing required field: {name}")));
+            return Err(invalid_envelope_error(format!("missing required field: {name}")));
         }
         for (member, name, bytes_max) in [
             (EventMember::Id, "id", ID_BYTES_MAX),
             (EventMember::TenantId, "tenant_id", ID_BYTES_MAX),
             (EventMember::Type, "type", usize::MAX),
         ] {
-            let text = self.text(member);
+            let text = self.member_text(member);
             if text.len() > bytes_max {
-                return Err(invalid(format!("{name} must have at most {bytes_max} bytes")));
+                return Err(invalid_envelope_error(format!("{name} must have at most {bytes_max} bytes")));
             }
             if text.chars().any(char::is_control) {
-                return Err(invalid(format!("{name} must not hold control characters")));
+                return Err(invalid_envelope_error(format!("{name} must not hold control characters")));
             }
         }
-        if !rfc3339::is_date_time(self.text(EventMember::CreatedAt)) {
-            return Err(invalid("created_at must be an RFC 3339 time"));
+        if !rfc3339::is_date_time(self.member_text(EventMember::CreatedAt)) {
+            return Err(invalid_envelope_error("created_at must be an RFC 3339 time"));
         }
         Ok(())
     }
 
-    fn expires_at(&self) -> Result<Option<i64>, SessionFault> {
+    fn expires_at(&self) -> Result<Option<i64>, SessionProtocolError> {
         if self.texts[EventMember::ExpiresAt as usize] == TextRange::default() {
             return Ok(None);
         }
-        let time = rfc3339::unix_ms(self.text(EventMember::ExpiresAt));
-        time.map(Some).ok_or_else(|| invalid("expires_at must be an RFC 3339 time"))
+        let time = rfc3339::parse_unix_ms(self.member_text(EventMember::ExpiresAt));
+        time.map(Some).ok_or_else(|| invalid_envelope_error("expires_at must be an RFC 3339 time"))
     }
 
     /// Parses `delivery`. Returns where the relay's members go, and the retry policy.
-    fn delivery(&mut self, members: &[MemberSpan]) -> Result<(Splice, Option<Box<RetryPolicy>>), SessionFault> {
+    fn parse_delivery(
+        &mut self,
+        members: &[MemberSpan],
+    ) -> Result<(Splice, Option<Box<RetryPolicy>>), SessionProtocolError> {
         let splice = Splice::find(self.json.len() as u32 - 1, members, self.delivery);
         let posted = match self.delivery.and_then(|index| members.get(index)) {
             Some(posted) if posted.kind == Kind::Object => posted,
-            Some(posted) if posted.kind != Kind::Null => return Err(invalid("delivery must be an object")),
+            Some(posted) if posted.kind != Kind::Null => {
+                return Err(invalid_envelope_error("delivery must be an object"));
+            }
             _ => return Ok((splice, None)),
         };
-        let text = TextRange::value_of(posted).of(self.json);
-        let (start, mut retry) = (self.end(), None);
+        let text = TextRange::from_member_value(posted).slice(self.json);
+        let (start, mut retry) = (self.end_offset(), None);
         for member in (Value { kind: posted.kind, text, start: posted.value_start as usize }).members() {
             let value = Some(member.value).filter(|value| value.kind != Kind::Null);
             let name = json::unescape(member.name);
             match name.as_deref() {
                 Ok("mode") => {
-                    self.wants_tracking = value.map(read_mode).transpose()?.is_some_and(DeliveryMode::is_tracked)
+                    self.wants_tracking =
+                        value.map(parse_delivery_mode).transpose()?.is_some_and(DeliveryMode::is_tracked)
                 }
                 Ok("sequence" | "cursor" | "attempt" | "ack_timeout_ms") => {}
                 name => {
@@ -360,50 +366,53 @@ impl<'a> Envelope<'a> {
                         retry = value
                             .map(RetryPolicy::read)
                             .transpose()
-                            .map_err(|_| invalid("delivery.retry must be an object of numbers"))?;
-                        self.sets_ack_timeout = value.and_then(|retry| retry.present("ack_timeout_ms")).is_some();
+                            .map_err(|_| invalid_envelope_error("delivery.retry must be an object of numbers"))?;
+                        self.sets_ack_timeout =
+                            value.and_then(|retry| retry.non_null_member("ack_timeout_ms")).is_some();
                     }
                     self.more.push(',');
                     self.more.push_str(self.json.get(member.range()).unwrap_or_default());
                 }
             }
         }
-        Ok((splice.keeping(TextRange { start, end: self.end() }), retry.map(Box::new)))
+        Ok((splice.with_retained_text(TextRange { start, end: self.end_offset() }), retry.map(Box::new)))
     }
 
-    fn end(&self) -> u32 {
+    fn end_offset(&self) -> u32 {
         (self.json.len() + self.more.len()) as u32
     }
 
     /// Rejects a well-formed envelope that has credentials, an unsupported version or an unknown type.
-    fn admit(&self, types: TypeRule) -> Result<(), SessionFault> {
+    fn check_acceptable(&self, types: TypeRule) -> Result<(), SessionProtocolError> {
         if self.has_credential {
-            return Err(SessionFault::new(
+            return Err(SessionProtocolError::new(
                 ErrorCode::Unauthorized,
                 "events must not carry credentials; remove the authorization field from the event",
             ));
         }
-        if self.text(EventMember::Version) != self.version.number() {
-            let fault =
-                SessionFault::new(ErrorCode::UnsupportedVersion, format!("unsupported {}", self.version.member()));
-            return Err(SessionFault {
+        if self.member_text(EventMember::Version) != self.version.number() {
+            let fault = SessionProtocolError::new(
+                ErrorCode::UnsupportedVersion,
+                format!("unsupported {}", self.version.member_name()),
+            );
+            return Err(SessionProtocolError {
                 detail: Some(("supported", format!("[\"{}\"]", self.version.number()))),
                 ..fault
             });
         }
-        let kind = self.text(EventMember::Type);
+        let kind = self.member_text(EventMember::Type);
         if !(types.admits(kind) || self.version == EnvelopeVersion::V02 && ADDED_IN_V02.contains(&kind)) {
             let message = format!("unknown event type: {}", quote_input(kind));
-            return Err(SessionFault::new(ErrorCode::InvalidEventType, message));
+            return Err(SessionProtocolError::new(ErrorCode::InvalidEventType, message));
         }
         Ok(())
     }
 }
 
-fn read_mode(mode: Value<'_>) -> Result<DeliveryMode, SessionFault> {
-    match mode.string().and_then(|word| DeliveryMode::of(&word)) {
+fn parse_delivery_mode(mode: Value<'_>) -> Result<DeliveryMode, SessionProtocolError> {
+    match mode.string().and_then(|word| DeliveryMode::from_wire_name(&word)) {
         Some(mode) => Ok(mode),
-        None => Err(invalid("delivery.mode must be best_effort, at_least_once or replayable")),
+        None => Err(invalid_envelope_error("delivery.mode must be best_effort, at_least_once or replayable")),
     }
 }
 

@@ -32,17 +32,17 @@ pub(crate) struct TrackingReceipt {
 }
 
 impl TrackingReceipt {
-    pub(crate) fn note_taken(&self) {
+    pub(crate) fn mark_accepted(&self) {
         self.is_taken.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_taken(&self) -> bool {
+    pub(crate) fn is_accepted(&self) -> bool {
         self.is_taken.load(Ordering::Relaxed)
     }
 
     /// Records that a tracked subscription has an earlier copy of the event.
-    pub(crate) fn note_duplicate(&self) {
-        self.note_taken();
+    pub(crate) fn mark_duplicate(&self) {
+        self.mark_accepted();
         self.is_duplicate.store(true, Ordering::Relaxed);
     }
 
@@ -51,7 +51,7 @@ impl TrackingReceipt {
     }
 
     /// Records that the event reports progress on a task that its sender no longer holds.
-    pub(crate) fn note_lost_lease(&self) {
+    pub(crate) fn mark_lost_lease(&self) {
         self.has_lost_lease.store(true, Ordering::Relaxed);
     }
 
@@ -60,19 +60,19 @@ impl TrackingReceipt {
     }
 
     /// Records a subscription that had no room. Returns false if too many are recorded already.
-    pub(crate) fn note_full(&self, subscription: FullSubscription) -> bool {
+    pub(crate) fn record_full_subscription(&self, subscription: FullSubscription) -> bool {
         self.has_full.store(true, Ordering::Relaxed);
-        let mut full = self.full();
+        let mut full = self.full_subscriptions();
         let has_room = full.len() < FULL_MAX;
         full.extend(has_room.then_some(subscription));
         has_room
     }
 
-    pub(crate) fn has_full(&self) -> bool {
+    pub(crate) fn has_full_subscription(&self) -> bool {
         self.has_full.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn full(&self) -> MutexGuard<'_, Vec<FullSubscription>> {
+    pub(crate) fn full_subscriptions(&self) -> MutexGuard<'_, Vec<FullSubscription>> {
         self.full.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -3,7 +3,7 @@
 //! The position is found once, during parsing. Each delivery then only copies a few slices.
 
 use super::TextRange;
-use crate::sessions::mode::DeliveryMode;
+use crate::sessions::delivery_mode::DeliveryMode;
 use crate::wire::json::{self, Kind, MemberSpan};
 
 /// The members that a delivery adds to an event.
@@ -41,7 +41,7 @@ impl Splice {
             return behind;
         };
         if delivery.kind != Kind::Null {
-            return Self { replaced: TextRange::value_of(delivery), ..Self::default() };
+            return Self { replaced: TextRange::from_member_value(delivery), ..Self::default() };
         }
         let before = index.checked_sub(1).and_then(|before| members.get(before));
         let dropped = match (before, members.get(index + 1)) {
@@ -54,7 +54,7 @@ impl Splice {
     }
 
     /// Sets the text that follows the relay's members.
-    pub(super) const fn keeping(self, kept: TextRange) -> Self {
+    pub(super) const fn with_retained_text(self, kept: TextRange) -> Self {
         Self { kept, ..self }
     }
 
@@ -68,14 +68,14 @@ impl Splice {
         attempt: Option<AttemptStamp>,
     ) {
         let Self { dropped, replaced, kept } = *self;
-        let mut copy = |start, end| out.extend_from_slice(TextRange { start, end }.of(text).as_bytes());
+        let mut copy = |start, end| out.extend_from_slice(TextRange { start, end }.slice(text).as_bytes());
         copy(0, dropped.start);
         copy(dropped.end, replaced.start);
         if replaced.start == replaced.end {
             out.extend_from_slice(b",\"delivery\":");
         }
         out.extend_from_slice(b"{\"mode\":\"");
-        out.extend_from_slice(stamp.mode.word().as_bytes());
+        out.extend_from_slice(stamp.mode.wire_name().as_bytes());
         out.push(b'"');
         if let Some((sequence, cursor)) = stamp.place {
             out.extend_from_slice(b",\"sequence\":");
@@ -89,8 +89,8 @@ impl Splice {
             out.extend_from_slice(b",\"ack_timeout_ms\":");
             json::write_number(out, ack_timeout_ms);
         }
-        out.extend_from_slice(kept.of(text).as_bytes());
+        out.extend_from_slice(kept.slice(text).as_bytes());
         out.push(b'}');
-        out.extend_from_slice(TextRange { start: replaced.end, end: json_bytes }.of(text).as_bytes());
+        out.extend_from_slice(TextRange { start: replaced.end, end: json_bytes }.slice(text).as_bytes());
     }
 }

@@ -1,22 +1,22 @@
 //! Tests of envelope validation, and of the `delivery` member against `serde_json`.
 
 use super::*;
+use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::error::ErrorCode;
-use crate::sessions::mode::DeliveryMode;
-use crate::wire::json::{self, JsonFaultKind, SlicedScan};
+use crate::wire::json::{self, JsonErrorKind, SlicedScan};
 use proptest::prelude::*;
 
-fn read(line: impl AsRef<[u8]>) -> Result<SessionEvent, LineFault> {
+fn parse_line(line: impl AsRef<[u8]>) -> Result<SessionEvent, LineError> {
     EventReader::new(TypeRule::Standard).read(line.as_ref())
 }
 
-fn event(line: &str) -> SessionEvent {
-    read(line).unwrap_or_else(|fault| panic!("{fault:?}: {line}"))
+fn valid_event(line: &str) -> SessionEvent {
+    parse_line(line).unwrap_or_else(|fault| panic!("{fault:?}: {line}"))
 }
 
-fn fault(line: &str) -> (ErrorCode, String) {
-    match read(line) {
-        Err(LineFault::Event(fault)) => (fault.code, fault.message.into_owned()),
+fn parse_error(line: &str) -> (ErrorCode, String) {
+    match parse_line(line) {
+        Err(LineError::Event(fault)) => (fault.code, fault.message.into_owned()),
         other => panic!("{other:?}: {line}"),
     }
 }
@@ -32,25 +32,25 @@ const REQUIRED: [(&str, &str); 6] = [
 
 fn event_with(name: &str, value: &str) -> String {
     let kept = REQUIRED.into_iter().filter(|(present, _)| *present != name);
-    object(&kept.chain([(name, value)]).collect::<Vec<_>>())
+    json_object(&kept.chain([(name, value)]).collect::<Vec<_>>())
 }
 
-fn object(members: &[(&str, &str)]) -> String {
+fn json_object(members: &[(&str, &str)]) -> String {
     let members: Vec<String> = members.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", members.join(","))
 }
 
-fn delivered(event: &SessionEvent, place: Option<(u64, &str)>) -> String {
+fn delivered_json(event: &SessionEvent, place: Option<(u64, &str)>) -> String {
     let mut out = b"before ".to_vec();
     event.write_delivered(&mut out, &DeliveryStamp { mode: DeliveryMode::AtLeastOnce, place });
     String::from_utf8(out).unwrap().strip_prefix("before ").unwrap().to_owned()
 }
 
 #[test]
-fn every_member_is_read() {
+fn every_envelope_member_is_parsed() {
     use EventMember as M;
     let line = r#"{"payload":[1, "x"],"aep_version":"0.1","id":"e1","type":"task.started","source":"so","created_at":"2026-07-09T10:00:00Z","target":"ta","topic":"to","session_id":"se","conversation_id":"co","task_id":"","correlation_id":null,"causation_id":"c\u0061\n","tenant_id":"te","payload_schema":"ps","expires_at":"1970-01-01T00:00:01.5Z","delivery":{"retry":{"max_attempts":7}},"other":{"id":"e2"}}"#;
-    let event = event(line);
+    let event = valid_event(line);
     assert_eq!(event.json(), line);
     assert_eq!((event.id(), event.kind(), event.source()), ("e1", "task.started", "so"));
     let members = [M::Target, M::Topic, M::SessionId, M::ConversationId, M::TaskId, M::CausationId, M::TenantId];
@@ -66,7 +66,7 @@ fn every_member_is_read() {
 
 #[test]
 fn absent_members_are_none() {
-    let event = event(&event_with("payload", "null"));
+    let event = valid_event(&event_with("payload", "null"));
     assert_eq!((event.member(EventMember::Target), event.expires_at(), event.retry()), (None, None, None));
     assert_eq!((event.payload().kind, event.payload().text), (Kind::Null, "null"), "a payload may be null");
 }
@@ -75,15 +75,15 @@ fn absent_members_are_none() {
 fn invalid_json_rejects_the_whole_body() {
     let good = event_with("payload", "1");
     let expected = [
-        ([b"\xEF\xBB\xBF", good.as_bytes()].concat(), JsonFaultKind::ByteOrderMark),
-        ([good.as_bytes(), b"\0"].concat(), JsonFaultKind::Nul),
-        ([good.as_bytes(), b" ", good.as_bytes()].concat(), JsonFaultKind::Trailing),
-        (event_with("payload", "\"\u{ff}\"").replace('\u{ff}', "\u{1}").into_bytes(), JsonFaultKind::Syntax("")),
-        ([b"{\"id\":\"\xFF\"", good.as_bytes()].concat(), JsonFaultKind::InvalidUtf8),
-        (b" ".to_vec(), JsonFaultKind::Empty),
+        ([b"\xEF\xBB\xBF", good.as_bytes()].concat(), JsonErrorKind::ByteOrderMark),
+        ([good.as_bytes(), b"\0"].concat(), JsonErrorKind::Nul),
+        ([good.as_bytes(), b" ", good.as_bytes()].concat(), JsonErrorKind::Trailing),
+        (event_with("payload", "\"\u{ff}\"").replace('\u{ff}', "\u{1}").into_bytes(), JsonErrorKind::Syntax("")),
+        ([b"{\"id\":\"\xFF\"", good.as_bytes()].concat(), JsonErrorKind::InvalidUtf8),
+        (b" ".to_vec(), JsonErrorKind::Empty),
     ];
     for (line, kind) in expected {
-        let Err(LineFault::Json(fault)) = read(&line) else { panic!("{}", line.escape_ascii()) };
+        let Err(LineError::Json(fault)) = parse_line(&line) else { panic!("{}", line.escape_ascii()) };
         assert_eq!(std::mem::discriminant(&fault.kind), std::mem::discriminant(&kind), "{fault}");
     }
 }
@@ -92,9 +92,9 @@ fn invalid_json_rejects_the_whole_body() {
 fn an_envelope_that_breaks_a_rule_is_rejected() {
     let long = |bytes: usize| format!("\"{}\"", "x".repeat(bytes));
     let deep = |levels: usize| event_with("payload", &format!("{}{}", "[".repeat(levels - 1), "]".repeat(levels - 1)));
-    event(&deep(128));
-    event(&event_with("id", &long(256)));
-    event(&event_with("tenant_id", &long(256)));
+    valid_event(&deep(128));
+    valid_event(&event_with("id", &long(256)));
+    valid_event(&event_with("tenant_id", &long(256)));
     let mut cases = vec![
         ("[1]".to_owned(), "an event must be a JSON object"),
         ("{}".to_owned(), "missing required field: aep_version"),
@@ -122,7 +122,7 @@ fn an_envelope_that_breaks_a_rule_is_rejected() {
     }
     cases.push((event_with("id", r#""\ud800""#), "id must not hold invalid Unicode (a lone surrogate)"));
     for (line, message) in cases {
-        assert_eq!(fault(&line), (ErrorCode::InvalidEnvelope, message.to_owned()), "{line}");
+        assert_eq!(parse_error(&line), (ErrorCode::InvalidEnvelope, message.to_owned()), "{line}");
     }
 }
 
@@ -131,10 +131,10 @@ fn missing_required_member_is_named() {
     for (name, _) in REQUIRED {
         let missing = (ErrorCode::InvalidEnvelope, format!("missing required field: {name}"));
         let others: Vec<_> = REQUIRED.into_iter().filter(|(other, _)| *other != name).collect();
-        assert_eq!(fault(&object(&others)), missing);
+        assert_eq!(parse_error(&json_object(&others)), missing);
         if name != "payload" {
-            assert_eq!(fault(&event_with(name, "null")), missing);
-            assert_eq!(fault(&event_with(name, "\"\"")), missing);
+            assert_eq!(parse_error(&event_with(name, "null")), missing);
+            assert_eq!(parse_error(&event_with(name, "\"\"")), missing);
         }
     }
 }
@@ -142,7 +142,7 @@ fn missing_required_member_is_named() {
 #[test]
 fn repeated_members_are_detected_after_unescaping() {
     let with = |more: &str| event_with("payload", &format!("1,{more}"));
-    assert_eq!(event(&event_with("id", r#""e1","\u0074arget":"x""#)).member(EventMember::Target), Some("x"));
+    assert_eq!(valid_event(&event_with("id", r#""e1","\u0074arget":"x""#)).member(EventMember::Target), Some("x"));
     for (more, name) in [
         (r#""id":"e2""#, "id"),
         (r#""\u0069d":"e2""#, "\\\\u0069d"),
@@ -151,41 +151,45 @@ fn repeated_members_are_detected_after_unescaping() {
         (r#""\ud800":1,"\ud800":2"#, "\\\\ud800"),
         (r#""delivery":{},"delivery":null"#, "delivery"),
     ] {
-        assert_eq!(fault(&with(more)), (ErrorCode::InvalidEnvelope, format!("repeated member: {name}")), "{more}");
+        assert_eq!(
+            parse_error(&with(more)),
+            (ErrorCode::InvalidEnvelope, format!("repeated member: {name}")),
+            "{more}"
+        );
     }
     // A lone surrogate differs from the literal text of its escape.
-    event(&with(r#""\ud800":1,"\\ud800":2"#));
-    event(&with(r#""data":{"id":1,"id":2}"#));
+    valid_event(&with(r#""\ud800":1,"\\ud800":2"#));
+    valid_event(&with(r#""data":{"id":1,"id":2}"#));
 }
 
 #[test]
-fn the_envelope_comes_first_then_the_credential_the_version_and_the_type() {
+fn validation_checks_envelope_then_credential_then_version_then_type() {
     let bad = |id: &str, credential: &str, version: &str| {
         format!(
             r#"{{{credential}"type":"custom.foo","aep_version":"{version}","id":{id},"source":"s","created_at":"2026-07-09T10:00:00Z","payload":0}}"#
         )
     };
     let credential = r#""authorization":"Bearer sesame","#;
-    assert_eq!(fault(&bad("1", credential, "9")).0, ErrorCode::InvalidEnvelope);
+    assert_eq!(parse_error(&bad("1", credential, "9")).0, ErrorCode::InvalidEnvelope);
     let unauthorized = (
         ErrorCode::Unauthorized,
         "events must not carry credentials; remove the authorization field from the event".to_owned(),
     );
-    assert_eq!(fault(&bad("\"1\"", credential, "9")), unauthorized);
-    let Err(LineFault::Event(version)) = read(bad("\"1\"", "", "9")) else {
+    assert_eq!(parse_error(&bad("\"1\"", credential, "9")), unauthorized);
+    let Err(LineError::Event(version)) = parse_line(bad("\"1\"", "", "9")) else {
         panic!("expected an error for an unsupported version")
     };
     assert_eq!(version.code, ErrorCode::UnsupportedVersion);
     assert_eq!(version.detail, Some(("supported", r#"["0.1"]"#.to_owned())));
     let unknown = (ErrorCode::InvalidEventType, "unknown event type: custom.foo".to_owned());
-    assert_eq!(fault(&bad("\"1\"", "", "0.1")), unknown);
+    assert_eq!(parse_error(&bad("\"1\"", "", "0.1")), unknown);
     let open = EventReader::new(TypeRule::Open).read(bad("\"1\"", "", "0.1").as_bytes()).unwrap();
     assert_eq!(open.kind(), "custom.foo");
 }
 
 #[test]
-fn an_unknown_type_is_named_short_and_printable() {
-    let (code, message) = fault(&event_with("type", &format!("\"a\u{202e}{}\"", "b".repeat(10_000))));
+fn unknown_type_is_truncated_and_escaped_in_the_error() {
+    let (code, message) = parse_error(&event_with("type", &format!("\"a\u{202e}{}\"", "b".repeat(10_000))));
     assert_eq!(code, ErrorCode::InvalidEventType);
     assert_eq!(message, format!("unknown event type: a\\u{{202e}}{}", "b".repeat(55)));
 }
@@ -200,7 +204,7 @@ fn events_about_deliveries_and_sessions_are_never_tracked() {
         ("task.started", true),
         ("environment.error", true),
     ] {
-        assert_eq!(event(&event_with("type", &format!("\"{kind}\""))).is_trackable(), trackable, "{kind}");
+        assert_eq!(valid_event(&event_with("type", &format!("\"{kind}\""))).is_trackable(), trackable, "{kind}");
     }
 }
 
@@ -221,27 +225,27 @@ fn delivery_members_are_inserted_or_replaced() {
             r#"{"a":1,"delivery":{NEW,"retry":null}}"#,
         ),
     ] {
-        let required = &object(&REQUIRED)[1..];
+        let required = &json_object(&REQUIRED)[1..];
         let whole = |text: &str| text.replacen("\"a\":1", required.strip_suffix('}').unwrap(), 1);
-        let event = event(&whole(posted));
+        let event = valid_event(&whole(posted));
         let expected = whole(expected);
-        assert_eq!(delivered(&event, Some((7, "c\"7"))), expected.replace("NEW", stamped), "{posted}");
-        assert_eq!(delivered(&event, None), expected.replace("NEW", r#""mode":"at_least_once""#), "{posted}");
+        assert_eq!(delivered_json(&event, Some((7, "c\"7"))), expected.replace("NEW", stamped), "{posted}");
+        assert_eq!(delivered_json(&event, None), expected.replace("NEW", r#""mode":"at_least_once""#), "{posted}");
         assert_eq!(event.json(), whole(posted));
     }
 }
 
 #[test]
 fn pretty_printed_event_is_compacted() {
-    let pretty = " {\r\n  \"delivery\": {\n \"x y\": 1 }, \n".to_owned() + &object(&REQUIRED)[1..] + "\r\n";
-    let expected = r#"{"delivery":{"x y":1},"#.to_owned() + &object(&REQUIRED)[1..];
-    assert_eq!(event(&pretty).json(), expected);
-    assert_eq!(event(&format!("  {}", object(&REQUIRED))).json(), object(&REQUIRED));
+    let pretty = " {\r\n  \"delivery\": {\n \"x y\": 1 }, \n".to_owned() + &json_object(&REQUIRED)[1..] + "\r\n";
+    let expected = r#"{"delivery":{"x y":1},"#.to_owned() + &json_object(&REQUIRED)[1..];
+    assert_eq!(valid_event(&pretty).json(), expected);
+    assert_eq!(valid_event(&format!("  {}", json_object(&REQUIRED))).json(), json_object(&REQUIRED));
 }
 
 #[test]
 fn sliced_scan_equals_single_pass() {
-    let seen = |event: Result<SessionEvent, LineFault>| event.map(|event| format!("{event:?}"));
+    let seen = |event: Result<SessionEvent, LineError>| event.map(|event| format!("{event:?}"));
     for line in [
         event_with("target", r#""\u00fc""#),
         format!("\n {}\n", event_with("delivery", "null").replace(',', ",\n")),
@@ -251,26 +255,26 @@ fn sliced_scan_equals_single_pass() {
         let mut scan = SlicedScan::default();
         while !scan.walk(line.as_bytes(), &mut 5).unwrap() {}
         let finished = EventReader::new(TypeRule::Standard).finish(line.as_bytes(), &scan);
-        assert_eq!(seen(finished), seen(read(&line)), "{line}");
+        assert_eq!(seen(finished), seen(parse_line(&line)), "{line}");
     }
 }
 
 #[test]
 fn weight_includes_unescaped_strings() {
-    let plain = event(&event_with("target", r#""ab""#));
-    let escaped = event(&event_with("target", r#""\u0061b""#));
+    let plain = valid_event(&event_with("target", r#""ab""#));
+    let escaped = valid_event(&event_with("target", r#""\u0061b""#));
     assert_eq!(plain.weight(), size_of::<SessionEvent>() + plain.json().len());
     assert_eq!(escaped.weight(), plain.weight() + 5 + 2);
 }
 
 /// Reads one of the protocol's public fixtures.
-fn data(name: &str) -> String {
+fn read_fixture(name: &str) -> String {
     crate::require::data(&format!("sessions/{name}"))
 }
 
 #[test]
 #[ignore = "needs unpublished test data"]
-fn the_standard_types_are_those_of_the_registry() {
+fn standard_types_match_the_registry() {
     let registry = crate::require::data("sessions/types.json");
     let registry: serde_json::Value = serde_json::from_str(&registry).unwrap();
     let listed: Vec<&str> = registry["types"].as_array().unwrap().iter().map(|kind| kind.as_str().unwrap()).collect();
@@ -279,17 +283,17 @@ fn the_standard_types_are_those_of_the_registry() {
 
 #[test]
 #[ignore = "needs test data"]
-fn the_public_fixtures_are_events() {
-    let manifest = data("manifest.json");
+fn public_fixtures_parse_as_valid_events() {
+    let manifest = read_fixture("manifest.json");
     let manifest: serde_json::Value = serde_json::from_str(&manifest).unwrap();
     for fixture in manifest["fixtures"].as_array().unwrap() {
         let name = fixture["path"].as_str().unwrap().rsplit('/').next().unwrap();
-        data(name).lines().filter(|line| !line.is_empty()).for_each(|line| drop(event(line)));
+        read_fixture(name).lines().filter(|line| !line.is_empty()).for_each(|line| drop(valid_event(line)));
     }
 }
 
 /// Generates JSON values nested at most `depth` levels.
-fn value(depth: u32) -> impl Strategy<Value = String> {
+fn json_value_strategy(depth: u32) -> impl Strategy<Value = String> {
     let scalar = prop_oneof![
         Just("null".to_owned()),
         Just("-1.5e3".to_owned()),
@@ -303,10 +307,10 @@ fn value(depth: u32) -> impl Strategy<Value = String> {
     })
 }
 
-fn posted_delivery() -> impl Strategy<Value = String> {
+fn posted_delivery_strategy() -> impl Strategy<Value = String> {
     let mode = Just((r#""mode""#, r#""replayable""#.to_owned()));
     let name = prop::sample::select(vec![r#""sequence""#, r#""cur\u0073or""#, r#""x""#, r#""y\"}""#, r#""""#]);
-    let member = prop_oneof![1 => mode, 4 => (name, value(2))];
+    let member = prop_oneof![1 => mode, 4 => (name, json_value_strategy(2))];
     let members = prop::collection::vec((member, "[ \n]?"), 0..6);
     let object = members.prop_map(|members| {
         let members: Vec<_> =
@@ -319,8 +323,8 @@ fn posted_delivery() -> impl Strategy<Value = String> {
 proptest! {
     #[test]
     fn delivery_changes_only_the_relays_members(
-        delivery in prop::option::of(posted_delivery()),
-        other in value(3),
+        delivery in prop::option::of(posted_delivery_strategy()),
+        other in json_value_strategy(3),
         at in 0_usize..=7,
         sequence: u64,
         cursor: String,
@@ -330,9 +334,9 @@ proptest! {
         if let Some(delivery) = &delivery {
             members.insert(at, ("delivery", delivery));
         }
-        let line = object(&members);
-        let event = event(&line);
-        let sent = delivered(&event, Some((sequence, &cursor)));
+        let line = json_object(&members);
+        let event = valid_event(&line);
+        let sent = delivered_json(&event, Some((sequence, &cursor)));
 
         let mut expected: serde_json::Value = serde_json::from_str(&line).unwrap();
         if expected["delivery"].is_null() {

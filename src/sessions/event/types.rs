@@ -16,12 +16,12 @@ impl TypeRule {
     pub fn admits(self, kind: &str) -> bool {
         match self {
             Self::Standard => STANDARD.binary_search(&kind).is_ok(),
-            Self::Open => has_form(kind),
+            Self::Open => is_well_formed_type(kind),
         }
     }
 }
 
-fn has_form(kind: &str) -> bool {
+fn is_well_formed_type(kind: &str) -> bool {
     let is_token = |token: &str, may_have_underscores: bool| {
         token.starts_with(|first: char| first.is_ascii_lowercase())
             && token

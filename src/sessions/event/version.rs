@@ -12,12 +12,12 @@ pub(crate) enum EnvelopeVersion {
 impl EnvelopeVersion {
     const ALL: [Self; 2] = [Self::V01, Self::V02];
 
-    pub(crate) fn of(number: &str) -> Option<Self> {
+    pub(crate) fn parse(number: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|version| version.number() == number)
     }
 
     /// Returns the name of the member that holds the version number.
-    pub(crate) const fn member(self) -> &'static str {
+    pub(crate) const fn member_name(self) -> &'static str {
         match self {
             Self::V01 => "aep_version",
             Self::V02 => "spec_version",
@@ -36,11 +36,13 @@ impl EnvelopeVersion {
     pub(crate) fn convert(self, out: &mut Vec<u8>, start: usize) {
         let envelope = String::from_utf8(out.split_off(start)).unwrap_or_default();
         out.push(b'{');
-        json::write_string(out, self.member());
+        json::write_string(out, self.member_name());
         out.push(b':');
         json::write_string(out, self.number());
         for member in value_at(&envelope, 0).into_iter().flat_map(|root| root.members()) {
-            if !json::unescape(member.name).is_ok_and(|name| Self::ALL.iter().any(|version| version.member() == name)) {
+            if !json::unescape(member.name)
+                .is_ok_and(|name| Self::ALL.iter().any(|version| version.member_name() == name))
+            {
                 out.push(b',');
                 out.extend_from_slice(&envelope.as_bytes()[member.range()]);
             }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::{FilterMember, SessionFilter, Subject};
-use crate::base::buckets::{Bucket, Buckets, Change, PrefixBuckets};
+use crate::base::buckets::{Bucket, Buckets, PrefixBuckets, RefCountChange};
 
 /// An index of subscriptions by filter. `K` identifies a subscription.
 #[derive(Debug)]
@@ -40,35 +40,35 @@ impl<K: Copy + Ord> FilterIndex<K> {
 
     /// Adds a subscription.
     pub fn insert(&mut self, filter: &SessionFilter, key: K) {
-        self.change(filter, key, Change::Insert);
+        self.apply_change(filter, key, RefCountChange::Insert);
     }
 
     /// Removes a subscription that was added with the same filter.
     pub fn remove(&mut self, filter: &SessionFilter, key: K) {
-        self.change(filter, key, Change::Remove);
+        self.apply_change(filter, key, RefCountChange::Remove);
     }
 
     /// Adds the keys of all subscriptions that may match, then sorts and deduplicates `found`.
     pub fn candidates(&self, subject: &Subject<'_>, found: &mut Vec<K>) {
         let mut add = |key| found.push(key);
         for (member, buckets) in FilterMember::ALL.into_iter().zip(&self.exact) {
-            if let Some(value) = member.of(subject) {
-                buckets.each(value, &mut add);
+            if let Some(value) = member.value_in_subject(subject) {
+                buckets.for_each_target(value, &mut add);
             }
         }
-        self.prefixes.each_prefix_of(subject.kind, &mut add);
-        self.everything.each(&mut add);
+        self.prefixes.for_each_prefix_match(subject.kind, &mut add);
+        self.everything.for_each_target(&mut add);
         found.sort_unstable();
         found.dedup();
     }
 
-    fn change(&mut self, filter: &SessionFilter, key: K, change: Change) {
+    fn apply_change(&mut self, filter: &SessionFilter, key: K, change: RefCountChange) {
         let Some((member, any)) = filter.members().next() else { return };
         for (_, value) in any {
             match value.split_once('*').filter(|_| member == FilterMember::Types) {
-                None => self.exact[member as usize].change(value, key, change),
-                Some(("", _)) => self.everything.change(key, change),
-                Some((prefix, _)) => self.prefixes.change(&prefix.into(), key, change),
+                None => self.exact[member as usize].update_ref_count(value, key, change),
+                Some(("", _)) => self.everything.update_ref_count(key, change),
+                Some((prefix, _)) => self.prefixes.update_ref_count(&prefix.into(), key, change),
             }
         }
     }

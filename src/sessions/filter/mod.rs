@@ -67,11 +67,11 @@ impl FilterMember {
     }
 
     /// Returns whether a filter may consist of this member alone.
-    fn suffices(self) -> bool {
+    fn is_sufficient_alone(self) -> bool {
         self >= Self::Topic
     }
 
-    fn of<'a>(self, subject: &Subject<'a>) -> Option<&'a str> {
+    fn value_in_subject<'a>(self, subject: &Subject<'a>) -> Option<&'a str> {
         match self {
             Self::TaskId => subject.task_id,
             Self::ConversationId => subject.conversation_id,
@@ -110,7 +110,7 @@ impl SessionFilter {
                 Some(value) => read_values(member, value, &mut rules)?,
             }
         }
-        if !rules.iter().any(|(member, _)| member.suffices()) {
+        if !rules.iter().any(|(member, _)| member.is_sufficient_alone()) {
             return Err("a filter needs at least one of types, source, target or topic".into());
         }
         rules.sort_unstable();
@@ -122,8 +122,8 @@ impl SessionFilter {
     #[must_use]
     pub fn matches(&self, subject: &Subject<'_>) -> bool {
         self.members().all(|(member, any)| {
-            member.of(subject).is_some_and(|value| match member {
-                FilterMember::Types => any.iter().any(|(_, pattern)| pattern::covers(pattern, value)),
+            member.value_in_subject(subject).is_some_and(|value| match member {
+                FilterMember::Types => any.iter().any(|(_, pattern)| pattern::matches_type(pattern, value)),
                 _ => any.iter().any(|(_, wanted)| wanted.as_ref() == value),
             })
         })

@@ -6,7 +6,7 @@ pub(super) fn is_valid(pattern: &str) -> bool {
     pattern.split('.').all(|segment| segment == "*" || !(segment.is_empty() || segment.contains('*')))
 }
 
-pub(super) fn covers(pattern: &str, kind: &str) -> bool {
+pub(super) fn matches_type(pattern: &str, kind: &str) -> bool {
     if pattern == "*" {
         return true;
     }
@@ -33,8 +33,8 @@ mod tests {
             ("a.*.*", &["a.b.c", "a.b.c.d"], &["a.b", "a"]),
         ] {
             assert!(is_valid(pattern));
-            assert!(covered.iter().all(|kind| covers(pattern, kind)), "{pattern}");
-            assert!(!others.iter().any(|kind| covers(pattern, kind)), "{pattern}");
+            assert!(covered.iter().all(|kind| matches_type(pattern, kind)), "{pattern}");
+            assert!(!others.iter().any(|kind| matches_type(pattern, kind)), "{pattern}");
         }
     }
 

@@ -7,7 +7,7 @@ use super::index::FilterIndex;
 use super::*;
 use crate::wire::json::scan;
 
-fn read(payload: &str) -> Result<SessionFilter, Cow<'static, str>> {
+fn parse_filter(payload: &str) -> Result<SessionFilter, Cow<'static, str>> {
     SessionFilter::read(scan(payload.as_bytes()).unwrap().root)
 }
 
@@ -37,12 +37,12 @@ fn filter_needs_one_matching_value_per_member() {
         (r#"{"types":"*","conversation_id":null,"from_cursor":7,"delivery_mode":[],"other":{}}"#, true),
         (r#"{"t\u0079pes":"task.\u0063reated","types":"no"}"#, true),
     ] {
-        assert_eq!(read(payload).map(|filter| filter.matches(&EVENT)), Ok(matches), "{payload}");
+        assert_eq!(parse_filter(payload).map(|filter| filter.matches(&EVENT)), Ok(matches), "{payload}");
     }
 }
 
 #[test]
-fn a_malformed_filter_names_the_rule() {
+fn malformed_filter_error_names_the_broken_rule() {
     const NONE: &str = "a filter needs at least one of types, source, target or topic";
     const PATTERN: &str = "types must be dotted names such as task.failed, or patterns such as task.* or *.failed";
     for (payload, rule) in [
@@ -61,28 +61,31 @@ fn a_malformed_filter_names_the_rule() {
         (r#"{"types":["task.*","ta*k.a"]}"#, PATTERN),
         (r#"{"types":"task."}"#, PATTERN),
     ] {
-        assert_eq!(read(payload).map_err(Cow::into_owned), Err(rule.to_owned()), "{payload}");
+        assert_eq!(parse_filter(payload).map_err(Cow::into_owned), Err(rule.to_owned()), "{payload}");
     }
 }
 
 #[test]
 fn a_filter_has_at_most_256_values_altogether() {
     let payload = |sources: usize| json!({ "types": vec!["a"; 6], "source": vec!["a"; sources] }).to_string();
-    assert!(read(&payload(250)).is_ok());
-    assert_eq!(read(&payload(251)).map_err(Cow::into_owned), Err("more than 256 values in one filter".to_owned()));
+    assert!(parse_filter(&payload(250)).is_ok());
+    assert_eq!(
+        parse_filter(&payload(251)).map_err(Cow::into_owned),
+        Err("more than 256 values in one filter".to_owned())
+    );
 }
 
-fn index_of(payloads: &[&str]) -> FilterIndex<usize> {
+fn build_index(payloads: &[&str]) -> FilterIndex<usize> {
     let mut index = FilterIndex::default();
     for (key, payload) in payloads.iter().enumerate() {
-        index.insert(&read(payload).unwrap(), key);
+        index.insert(&parse_filter(payload).unwrap(), key);
     }
     index
 }
 
 #[test]
 fn candidates_depend_on_the_most_selective_member() {
-    let index = index_of(&[
+    let index = build_index(&[
         r#"{"types":"*","task_id":"task_02"}"#,
         r#"{"types":"no","task_id":"task_01"}"#,
         r#"{"types":"task.*","target":"agent:writer"}"#,
@@ -99,17 +102,17 @@ fn candidates_depend_on_the_most_selective_member() {
 
 #[test]
 fn removing_a_subscription_keeps_the_others() {
-    let mut index = index_of(&[r#"{"types":["task.*","task.created"]}"#, r#"{"types":"task.*"}"#]);
-    index.remove(&read(r#"{"types":["task.created","task.*"]}"#).unwrap(), 0);
+    let mut index = build_index(&[r#"{"types":["task.*","task.created"]}"#, r#"{"types":"task.*"}"#]);
+    index.remove(&parse_filter(r#"{"types":["task.created","task.*"]}"#).unwrap(), 0);
     let mut found = Vec::new();
     index.candidates(&EVENT, &mut found);
     assert_eq!(found, [1]);
-    index.remove(&read(r#"{"types":"task.*"}"#).unwrap(), 1);
+    index.remove(&parse_filter(r#"{"types":"task.*"}"#).unwrap(), 1);
     assert!(index.is_empty());
 }
 
 /// Generates filters from few values, so that they often match and overlap.
-fn payloads() -> impl Strategy<Value = Json> {
+fn filter_payload_strategy() -> impl Strategy<Value = Json> {
     let patterns = prop::collection::vec("([ab*]\\.){0,3}[ab*]", 1..4);
     let values = || prop::option::weighted(0.3, prop::collection::vec("[ab]", 1..3));
     (prop::option::weighted(0.8, patterns), prop::array::uniform6(values())).prop_map(|(types, values)| {
@@ -124,7 +127,7 @@ fn payloads() -> impl Strategy<Value = Json> {
 proptest! {
     #[test]
     fn index_agrees_with_a_linear_search(
-        payloads in prop::collection::vec(payloads(), 0..30),
+        payloads in prop::collection::vec(filter_payload_strategy(), 0..30),
         gone in prop::collection::vec(any::<bool>(), 30),
         kind in "([ab]\\.){0,3}[ab]",
         source in "[ab]",
@@ -132,7 +135,7 @@ proptest! {
     ) {
         let [target, topic, session_id, conversation_id, task_id] = values.each_ref().map(Option::as_deref);
         let event = Subject { kind: &kind, source: &source, target, topic, session_id, conversation_id, task_id };
-        let filters: Vec<_> = payloads.iter().filter_map(|payload| read(&payload.to_string()).ok()).collect();
+        let filters: Vec<_> = payloads.iter().filter_map(|payload| parse_filter(&payload.to_string()).ok()).collect();
         let mut index = FilterIndex::default();
         for (key, filter) in filters.iter().enumerate() {
             index.insert(filter, key);

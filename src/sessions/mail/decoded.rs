@@ -7,53 +7,53 @@ use std::time::Duration;
 
 use super::notice::SessionNotice;
 use super::{
-    Attach, Attached, LogPage, LogPlace, PartOutcome, PostPart, PostRefusal, RoutedEvents, SessionMail, SessionRef,
-    StreamOrder,
+    AttachReply, AttachRequest, LogPage, LogPosition, PartOutcome, PostPart, PostRejection, RoutedEvents, SessionMail,
+    SessionRef, StreamOrder,
 };
 use crate::engine::service::{ConnId, Group, Mail};
 use crate::protocol::shares::SESSIONS;
 use crate::sessions::admin::FIRST_TOKEN;
-use crate::sessions::admin::questions::{AdminAsk, AdminPart};
-use crate::store::{Found, StoreAnswer};
+use crate::sessions::admin::queries::{AdminPart, AdminQuery};
+use crate::store::{QueryResult, StoreResponse};
 
 #[derive(Debug)]
-pub(in crate::sessions) enum ForOwner {
+pub(in crate::sessions) enum MailForOwner {
     Post(Box<PostPart>),
     Routed(Box<RoutedEvents>),
-    Attach(Box<Attach>),
-    ReadOn { conn: ConnId, session: SessionRef, from: LogPlace },
+    Attach(Box<AttachRequest>),
+    ReadOn { conn: ConnId, session: SessionRef, from: LogPosition },
     Taken { session: SessionRef },
     Detach { conn: ConnId, session: SessionRef },
-    Ask(AdminAsk),
-    Store(StoreAnswer),
+    Ask(AdminQuery),
+    Store(StoreResponse),
     Notice(SessionNotice),
 }
 
 #[derive(Debug)]
-pub(in crate::sessions) enum ForClients {
+pub(in crate::sessions) enum MailForClients {
     Live { session: SessionRef, text: Arc<Vec<u8>>, is_paced: bool },
     Page { conn: ConnId, page: LogPage },
-    Attached { conn: ConnId, attached: Result<Attached, PostRefusal> },
+    Attached { conn: ConnId, attached: Result<AttachReply, PostRejection> },
     Heartbeat { session: SessionRef, interval: Duration },
-    Pause { session: SessionRef, from: LogPlace },
+    Pause { session: SessionRef, from: LogPosition },
     Stream { conn: ConnId, order: StreamOrder },
     Over { session: SessionRef },
-    Posted { post: u64, outcome: Result<PartOutcome, PostRefusal> },
+    Posted { post: u64, outcome: Result<PartOutcome, PostRejection> },
     Stored { post: Option<u64>, failed: Vec<u32> },
     Part(AdminPart),
-    Found { token: u64, found: Option<Found> },
+    Found { token: u64, found: Option<QueryResult> },
 }
 
 pub(in crate::sessions) enum DecodedMail {
-    Owner(ForOwner),
-    Clients(ForClients),
+    Owner(MailForOwner),
+    Clients(MailForClients),
 }
 
 /// A decoded message, and the bytes that it counts for while it is queued.
 #[derive(Debug)]
-pub(in crate::sessions) struct WeighedMessage<M>(pub(in crate::sessions) M, pub(in crate::sessions) usize);
+pub(in crate::sessions) struct SizedMessage<M>(pub(in crate::sessions) M, pub(in crate::sessions) usize);
 
-impl<M: Send + 'static> Mail for WeighedMessage<M> {
+impl<M: Send + 'static> Mail for SizedMessage<M> {
     fn weight(&self) -> usize {
         self.1
     }
@@ -67,46 +67,46 @@ impl SessionMail {
     pub(in crate::sessions) fn decode(mut self) -> DecodedMail {
         use DecodedMail::{Clients, Owner};
         if let Some(notice) = self.take_notice() {
-            return Owner(ForOwner::Notice(notice));
+            return Owner(MailForOwner::Notice(notice));
         }
         match self {
-            Self::Store(StoreAnswer::Answered { token, found }) if token >= FIRST_TOKEN => {
-                Clients(ForClients::Found { token, found })
+            Self::Store(StoreResponse::Answered { token, found }) if token >= FIRST_TOKEN => {
+                Clients(MailForClients::Found { token, found })
             }
-            Self::Post(part) => Owner(ForOwner::Post(part)),
-            Self::Routed(routed) => Owner(ForOwner::Routed(routed)),
-            Self::Attach(wanted) => Owner(ForOwner::Attach(wanted)),
-            Self::ReadOn { conn, session, from } => Owner(ForOwner::ReadOn { conn, session, from }),
-            Self::Taken { session } => Owner(ForOwner::Taken { session }),
-            Self::Detach { conn, session } => Owner(ForOwner::Detach { conn, session }),
-            Self::Ask(ask) => Owner(ForOwner::Ask(ask)),
-            Self::Store(answer) => Owner(ForOwner::Store(answer)),
-            Self::Live { session, text, is_paced } => Clients(ForClients::Live { session, text, is_paced }),
-            Self::Page { conn, page } => Clients(ForClients::Page { conn, page }),
-            Self::Attached { conn, attached } => Clients(ForClients::Attached { conn, attached }),
-            Self::Heartbeat { session, interval } => Clients(ForClients::Heartbeat { session, interval }),
-            Self::Pause { session, from } => Clients(ForClients::Pause { session, from }),
-            Self::Stream { conn, order } => Clients(ForClients::Stream { conn, order }),
-            Self::Over { session } => Clients(ForClients::Over { session }),
-            Self::Posted { post, outcome } => Clients(ForClients::Posted { post, outcome }),
-            Self::Stored { post, failed } => Clients(ForClients::Stored { post, failed }),
-            Self::Part(part) => Clients(ForClients::Part(part)),
+            Self::Post(part) => Owner(MailForOwner::Post(part)),
+            Self::Routed(routed) => Owner(MailForOwner::Routed(routed)),
+            Self::Attach(wanted) => Owner(MailForOwner::Attach(wanted)),
+            Self::ReadOn { conn, session, from } => Owner(MailForOwner::ReadOn { conn, session, from }),
+            Self::Taken { session } => Owner(MailForOwner::Taken { session }),
+            Self::Detach { conn, session } => Owner(MailForOwner::Detach { conn, session }),
+            Self::Ask(ask) => Owner(MailForOwner::Ask(ask)),
+            Self::Store(answer) => Owner(MailForOwner::Store(answer)),
+            Self::Live { session, text, is_paced } => Clients(MailForClients::Live { session, text, is_paced }),
+            Self::Page { conn, page } => Clients(MailForClients::Page { conn, page }),
+            Self::Attached { conn, attached } => Clients(MailForClients::Attached { conn, attached }),
+            Self::Heartbeat { session, interval } => Clients(MailForClients::Heartbeat { session, interval }),
+            Self::Pause { session, from } => Clients(MailForClients::Pause { session, from }),
+            Self::Stream { conn, order } => Clients(MailForClients::Stream { conn, order }),
+            Self::Over { session } => Clients(MailForClients::Over { session }),
+            Self::Posted { post, outcome } => Clients(MailForClients::Posted { post, outcome }),
+            Self::Stored { post, failed } => Clients(MailForClients::Stored { post, failed }),
+            Self::Part(part) => Clients(MailForClients::Part(part)),
         }
     }
 }
 
-impl From<ForOwner> for SessionMail {
-    fn from(message: ForOwner) -> Self {
+impl From<MailForOwner> for SessionMail {
+    fn from(message: MailForOwner) -> Self {
         match message {
-            ForOwner::Post(part) => Self::Post(part),
-            ForOwner::Routed(routed) => Self::Routed(routed),
-            ForOwner::Attach(wanted) => Self::Attach(wanted),
-            ForOwner::ReadOn { conn, session, from } => Self::ReadOn { conn, session, from },
-            ForOwner::Taken { session } => Self::Taken { session },
-            ForOwner::Detach { conn, session } => Self::Detach { conn, session },
-            ForOwner::Ask(ask) => Self::Ask(ask),
-            ForOwner::Store(answer) => Self::Store(answer),
-            ForOwner::Notice(notice) => notice.into(),
+            MailForOwner::Post(part) => Self::Post(part),
+            MailForOwner::Routed(routed) => Self::Routed(routed),
+            MailForOwner::Attach(wanted) => Self::Attach(wanted),
+            MailForOwner::ReadOn { conn, session, from } => Self::ReadOn { conn, session, from },
+            MailForOwner::Taken { session } => Self::Taken { session },
+            MailForOwner::Detach { conn, session } => Self::Detach { conn, session },
+            MailForOwner::Ask(ask) => Self::Ask(ask),
+            MailForOwner::Store(answer) => Self::Store(answer),
+            MailForOwner::Notice(notice) => notice.into(),
         }
     }
 }

@@ -6,7 +6,7 @@ use super::SessionRef;
 use crate::engine::service::{ConnId, SendLane};
 use crate::sessions::event::EnvelopeVersion;
 
-/// The query parameters of a stream that the released [`Attach`](super::Attach) has no fields for.
+/// The query parameters of a stream that the released [`AttachRequest`](super::AttachRequest) has no fields for.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamOptions {
     pub(crate) worker: Option<Arc<str>>,
@@ -32,7 +32,7 @@ impl SessionNotice {
     }
 
     /// Returns the bytes that count against queue limits.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn queued_bytes(&self) -> usize {
         let payload = match self {
             Self::Options { options, .. } => {
                 options.worker.as_deref().map_or(0, str::len) + options.resumed.as_deref().map_or(0, size_of_val)

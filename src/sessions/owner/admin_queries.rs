@@ -1,18 +1,18 @@
 //! Answers admin queries on one owner: lists, redrives and subscription deletions (protocol §6).
 
 use crate::engine::service::CoreId;
-use crate::protocol::moment::{Moment, date_time, milliseconds};
+use crate::protocol::moment::{Moment, format_rfc3339, unix_millis};
 use crate::wire::json::{self, ObjectWriter};
 
-use super::book::session::OpenSession;
-use super::desk::Desk;
 use super::ledger::{CommitWaiter, LedgerEntry};
-use super::lives::SessionEnding;
+use super::lifecycle::SessionEnding;
 use super::routing;
+use super::session_table::session::OpenSession;
+use super::state::OwnerState;
 use super::subscriptions::updates;
-use crate::sessions::admin::lists::{AdminList, ListAsk, ListPart};
-use crate::sessions::admin::questions::{AdminAsk, AdminPart};
-use crate::sessions::error::{ErrorCode, SessionFault};
+use crate::sessions::admin::lists::{AdminList, ListPart, ListRequest};
+use crate::sessions::admin::queries::{AdminPart, AdminQuery};
+use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::mail::{Outbound, SessionMail};
 use crate::sessions::pending::PendingKey;
 use crate::store::DeadLetterRow;
@@ -22,30 +22,36 @@ const PENDING_AT_A_TIME: usize = 256;
 
 /// Replies to an admin query from the core `from`. If it deletes a subscription, returns the ending, which replies
 /// later.
-pub fn report(desk: &mut Desk, at: Moment, sent: &mut Outbound, from: CoreId, ask: &AdminAsk) -> Option<SessionEnding> {
+pub fn handle_admin_query(
+    desk: &mut OwnerState,
+    at: Moment,
+    sent: &mut Outbound,
+    from: CoreId,
+    ask: &AdminQuery,
+) -> Option<SessionEnding> {
     let part = match ask {
-        AdminAsk::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(desk, at, ask)),
-        AdminAsk::List(ask) => AdminPart::List(list_subscriptions(desk, ask)),
-        AdminAsk::Redrive { letter, is_afresh } => match redrive(desk, at, letter, *is_afresh) {
+        AdminQuery::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(desk, at, ask)),
+        AdminQuery::List(ask) => AdminPart::List(list_subscriptions(desk, ask)),
+        AdminQuery::Redrive { letter, is_afresh } => match redrive(desk, at, letter, *is_afresh) {
             Some(subscriptions @ 1..) => {
                 desk.ledger.await_commit(CommitWaiter::Redrive { core: from, subscriptions });
                 return None;
             }
             taken => AdminPart::Redriven(taken),
         },
-        AdminAsk::Unsubscribe(id, tenant) => {
-            let first = desk.subscribers.by_id().starting_at(tenant.as_deref(), id.clone()).next();
+        AdminQuery::Unsubscribe(id, tenant) => {
+            let first = desk.subscribers.by_id().iter_from(tenant.as_deref(), id.clone()).next();
             match first.filter(|(found, _)| *found == id).map(|(_, found)| found) {
                 None => AdminPart::Unsubscribed(Some(false)),
-                Some(_) if !desk.ledger.admits() => AdminPart::Unsubscribed(None),
+                Some(_) if !desk.ledger.can_accept_edits() => AdminPart::Unsubscribed(None),
                 Some(found) if updates::withdraw_superseded(desk, found, id) => {
-                    desk.ledger.wait(LedgerEntry::Unsubscribed(from));
+                    desk.ledger.add_waiting_entry(LedgerEntry::Unsubscribed(from));
                     return None;
                 }
                 Some(found) => {
-                    let fault = SessionFault::new(ErrorCode::SessionClosed, "subscription deleted");
+                    let fault = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription deleted");
                     let ending = SessionEnding::of_subscriptions(desk, found.session, vec![found.number], &fault);
-                    return Some(ending.reported_to(from));
+                    return Some(ending.with_admin_reply_to(from));
                 }
             }
         }
@@ -54,29 +60,29 @@ pub fn report(desk: &mut Desk, at: Moment, sent: &mut Outbound, from: CoreId, as
     None
 }
 
-fn list_deliveries(desk: &Desk, at: Moment, ask: &ListAsk) -> ListPart {
-    let (busy, tenant) = (desk.book.busy(), ask.tenant.as_deref());
+fn list_deliveries(desk: &OwnerState, at: Moment, ask: &ListRequest) -> ListPart {
+    let (busy, tenant) = (desk.book.busy_sessions(), ask.tenant.as_deref());
     let number = |start: usize| u64::from_str_radix(ask.after.as_ref()?.get(start..start + 16)?, 16).ok();
-    let mut part = ListPart::of(busy.total(tenant) as u64);
-    let sessions = busy.sessions().starting_at(tenant, number(0).zip(number(16)).unwrap_or_default());
+    let mut part = ListPart::with_total(busy.total(tenant) as u64);
+    let sessions = busy.sessions().iter_from(tenant, number(0).zip(number(16)).unwrap_or_default());
     for session in sessions.filter_map(|(_, of)| desk.book.get(of)) {
-        if !list_pending(at, ask, &key_of(session), session, &mut part) {
+        if !list_pending(at, ask, &session_list_key(session), session, &mut part) {
             break;
         }
     }
     part
 }
 
-fn list_subscriptions(desk: &Desk, ask: &ListAsk) -> ListPart {
+fn list_subscriptions(desk: &OwnerState, ask: &ListRequest) -> ListPart {
     let after = ask.after.as_deref().unwrap_or_default();
-    let all = desk.subscribers.by_id().starting_at(ask.tenant.as_deref(), after.into());
+    let all = desk.subscribers.by_id().iter_from(ask.tenant.as_deref(), after.into());
     let mut part = ListPart::default();
     for (id, of) in all.filter(|(id, _)| ***id != *after) {
         let Some(session) = desk.book.get(of.session) else { continue };
         if session.superseded.iter().any(|request| *request.id == **id) {
             continue;
         }
-        if !part.push(ask, id.to_string(), subscription(session, of.number)) {
+        if !part.push(ask, id.to_string(), serialize_subscription(session, of.number)) {
             break;
         }
     }
@@ -84,23 +90,23 @@ fn list_subscriptions(desk: &Desk, ask: &ListAsk) -> ListPart {
 }
 
 /// Redrives a dead letter. Returns how many subscriptions received it, or `None` if it cannot be stored.
-fn redrive(desk: &mut Desk, at: Moment, letter: &DeadLetterRow, is_afresh: bool) -> Option<usize> {
+fn redrive(desk: &mut OwnerState, at: Moment, letter: &DeadLetterRow, is_afresh: bool) -> Option<usize> {
     let payload = std::str::from_utf8(&letter.payload).ok();
     let payload = payload.and_then(|payload| json::value_at(payload, 0));
-    let original = payload.and_then(|payload| payload.present("original_event"));
-    let Some(event) = original.and_then(|event| desk.announcer.read_again(event.text.as_bytes())) else {
+    let original = payload.and_then(|payload| payload.non_null_member("original_event"));
+    let Some(event) = original.and_then(|event| desk.announcer.parse_trusted(event.text.as_bytes())) else {
         return Some(0);
     };
     routing::redrive(desk, at, &event, letter, is_afresh)
 }
 
 /// Returns a session's list key, which sorts by age.
-fn key_of(session: &OpenSession) -> String {
+fn session_list_key(session: &OpenSession) -> String {
     format!("{:016x}{:016x}", session.created_at_ms, session.incarnation)
 }
 
 /// Lists a session's pending deliveries after the requested key. Returns false if the part is full.
-fn list_pending(at: Moment, ask: &ListAsk, session_key: &str, session: &OpenSession, part: &mut ListPart) -> bool {
+fn list_pending(at: Moment, ask: &ListRequest, session_key: &str, session: &OpenSession, part: &mut ListPart) -> bool {
     let mut after = PendingKey { sequence: 0, subscription: 0 };
     if let Some(asked) = &ask.after {
         if asked.get(..session_key.len()).is_some_and(|asked| asked > session_key) {
@@ -117,7 +123,7 @@ fn list_pending(at: Moment, ask: &ListAsk, session_key: &str, session: &OpenSess
         let keys = session.deliveries.page(after, u64::MAX, PENDING_AT_A_TIME);
         let Some(last) = keys.last() else { return true };
         for key in &keys {
-            let Some(record) = pending(at, session, *key) else { continue };
+            let Some(record) = serialize_pending(at, session, *key) else { continue };
             let place = format!("{session_key}{:016x}{:08x}", key.sequence, key.subscription);
             if !part.push(ask, place, record) {
                 return false;
@@ -127,21 +133,21 @@ fn list_pending(at: Moment, ask: &ListAsk, session_key: &str, session: &OpenSess
     }
 }
 
-fn pending(at: Moment, session: &OpenSession, key: PendingKey) -> Option<Vec<u8>> {
+fn serialize_pending(at: Moment, session: &OpenSession, key: PendingKey) -> Option<Vec<u8>> {
     let delivery = session.deliveries.get(key)?;
     let subscription = session.subscriptions.get(&key.subscription)?;
     let next =
-        session.deliveries.next_retry_at(delivery).map(|next| next.0.saturating_sub(at.now.0) + milliseconds(at.time));
+        session.deliveries.next_retry_at(delivery).map(|next| next.0.saturating_sub(at.now.0) + unix_millis(at.time));
     let mut record = ObjectWriter::with_capacity(192);
     record.string("event_id", delivery.event_id());
     record.string("subscription_id", &subscription.id);
     record.number("sequence", key.sequence);
     record.number("attempts", u64::from(delivery.attempts()));
-    record.nullable("next_retry_at", next.map(date_time).as_deref());
+    record.nullable("next_retry_at", next.map(format_rfc3339).as_deref());
     Some(record.finish())
 }
 
-fn subscription(session: &OpenSession, number: u32) -> Vec<u8> {
+fn serialize_subscription(session: &OpenSession, number: u32) -> Vec<u8> {
     let Some(known) = session.subscriptions.get(&number) else { return Vec::new() };
     let acknowledged = session.deliveries.cursor(number).unwrap_or(known.last_sequence);
     let cursor = (acknowledged > 0).then(|| session.cursor(acknowledged));
@@ -149,11 +155,11 @@ fn subscription(session: &OpenSession, number: u32) -> Vec<u8> {
     record.string("id", &known.id);
     record.string("session_id", &session.name);
     record.raw("filter", known.posted.as_bytes());
-    record.string("mode", known.mode.word());
+    record.string("mode", known.mode.wire_name());
     record.number("last_sequence", known.last_sequence);
     record.nullable("last_acknowledged_cursor", cursor.as_deref());
     record.number("pending", session.deliveries.count(number) as u64);
-    record.string("created_at", &date_time(known.created_at_ms));
-    record.nullable("dormant_since", session.dormancy.map(|dormancy| date_time(dormancy.since_ms)).as_deref());
+    record.string("created_at", &format_rfc3339(known.created_at_ms));
+    record.nullable("dormant_since", session.dormancy.map(|dormancy| format_rfc3339(dormancy.since_ms)).as_deref());
     record.finish()
 }

@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use crate::store::{DeliveryEdit, Edit, LeaseRow};
 
-use super::book::message::{BESIDE_THE_LOG, write_attempt};
-use super::book::session::{OpenSession, start_lease};
-use super::desk::Desk;
 use super::history::{self, LogRead, LoggedEvent};
-use super::routing::{self, cost, expired};
-use crate::protocol::moment::{Moment, milliseconds};
-use crate::sessions::announce;
-use crate::sessions::error::{ErrorCode, SessionFault};
+use super::routing::{self, cost, event_expired_error};
+use super::session_table::session::{OpenSession, start_lease};
+use super::session_table::sse_message::{BESIDE_THE_LOG, write_attempt};
+use super::state::OwnerState;
+use crate::protocol::moment::{Moment, unix_millis};
+use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::DeliveryStamp;
 use crate::sessions::mail::{SessionRef, StreamOrder};
 use crate::sessions::pending::workers::WorkerId;
-use crate::sessions::pending::{DueDelivery, GivenUp, Pending, PendingKey};
+use crate::sessions::pending::{DeadLetterReason, DueDelivery, Pending, PendingKey};
+use crate::sessions::relay_events;
 
 /// The delay before dead letters are tried again while the store rejects writes.
 pub const HELD_TIME: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ pub const HELD_TIME: Duration = Duration::from_millis(100);
 const TIMERS_PER_DELIVERY: usize = 64;
 
 /// Handles a session's due deliveries, within the work limit `left`.
-pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize) {
+pub fn handle_due_deliveries(desk: &mut OwnerState, at: Moment, of: SessionRef, left: &mut usize) {
     let mut timers = 0;
     while *left > 0
         && let Some(session) = desk.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))
@@ -41,15 +41,15 @@ pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize)
         }
         let is_extended = session.deliveries.extend_timeout(key);
         if !is_extended {
-            session.deliveries.note_overdue(key, at.now);
+            session.deliveries.record_lease_timeout(key, at.now);
         }
-        if is_extended || session.deliveries.end_lease(key, at.now) || defer(session, at, key) {
+        if is_extended || session.deliveries.end_lease(key, at.now) || defer_attempt(session, at, key) {
             timers += 1;
             *left -= usize::from(timers % TIMERS_PER_DELIVERY == 0);
             continue;
         }
         *left -= 1;
-        match history::read(desk, at, of, key.sequence) {
+        match history::read_event(desk, at, of, key.sequence) {
             LogRead::Loading => return,
             LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
             LogRead::Available(logged) => {
@@ -63,9 +63,9 @@ pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize)
 }
 
 /// Leaves a due attempt to its work queue, or to the next stream if none is live. Returns whether it did.
-fn defer(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
+fn defer_attempt(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
     let is_queued = session.deliveries.queues().options(key.subscription).is_some();
-    let is_over = session.deliveries.get(key).is_none_or(|pending| pending.is_over(at.now));
+    let is_over = session.deliveries.get(key).is_none_or(|pending| pending.is_expired_or_exhausted(at.now));
     if is_over || (session.viewers.has_live() && !is_queued) {
         return false;
     }
@@ -77,46 +77,46 @@ fn defer(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
 }
 
 /// Retries or dead-letters the first due delivery, whose event is `logged`.
-fn retry_or_dead_letter(desk: &mut Desk, at: Moment, of: SessionRef, logged: &LoggedEvent) {
+fn retry_or_dead_letter(desk: &mut OwnerState, at: Moment, of: SessionRef, logged: &LoggedEvent) {
     let Some(session) = desk.book.get_mut(of) else { return };
     match session.deliveries.take_due(at.now) {
         None => {}
-        Some(DueDelivery::Attempt(key)) => send(desk, at, of, key, logged, None),
-        Some(DueDelivery::DeadLetter(key, pending, _)) if !desk.ledger.admits() => {
+        Some(DueDelivery::Attempt(key)) => send_attempt(desk, at, of, key, logged, None),
+        Some(DueDelivery::DeadLetter(key, pending, _)) if !desk.ledger.can_accept_edits() => {
             session.deliveries.track(key, pending);
             session.held_until = at.now.after(HELD_TIME);
         }
         Some(DueDelivery::DeadLetter(key, pending, why)) => {
-            let fault = fault(why, &pending);
+            let fault = dead_letter_error_json(why, &pending);
             routing::dead_letter(desk, at, of, key, &pending, &fault, logged.event.json());
         }
     }
 }
 
-fn fault(why: GivenUp, pending: &Pending) -> Vec<u8> {
+fn dead_letter_error_json(why: DeadLetterReason, pending: &Pending) -> Vec<u8> {
     match (why, pending.nack()) {
-        (GivenUp::Expired, _) => expired().to_json(),
-        (GivenUp::Nacked, Some(nack)) => nack.error.as_bytes().to_vec(),
-        _ => SessionFault::new(ErrorCode::SessionTimeout, "no acknowledgement").to_json(),
+        (DeadLetterReason::Expired, _) => event_expired_error().to_json(),
+        (DeadLetterReason::Nacked, Some(nack)) => nack.error.as_bytes().to_vec(),
+        _ => SessionProtocolError::new(ErrorCode::SessionTimeout, "no acknowledgement").to_json(),
     }
 }
 
 /// Sends an attempt to all live streams, or `to` one worker. `event.redelivered` precedes an event sent before.
-pub(super) fn send(
-    desk: &mut Desk,
+pub(super) fn send_attempt(
+    desk: &mut OwnerState,
     at: Moment,
     of: SessionRef,
     key: PendingKey,
     logged: &LoggedEvent,
     to: Option<WorkerId>,
 ) {
-    let at_ms = milliseconds(at.time);
+    let at_ms = unix_millis(at.time);
     let Some(session) = desk.book.get_mut(of) else { return };
     let before = session.deliveries.get(key).map_or(0, Pending::attempts);
     let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, &logged.event, at) else { return };
     let Some(subscription) = session.subscriptions.get(&key.subscription) else { return };
     let PendingKey { sequence, subscription: number } = key;
-    desk.ledger.keep(Edit::Attempt {
+    desk.ledger.add_retried_edit(Edit::Attempt {
         session: session.incarnation,
         sequence,
         subscription: number,
@@ -125,9 +125,9 @@ pub(super) fn send(
     });
     desk.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
     let notice = attempt.again.then(|| {
-        let payload = announce::redelivered(logged.event.id(), &subscription.id, attempt.number);
+        let payload = relay_events::redelivered_payload(logged.event.id(), &subscription.id, attempt.number);
         let cursor = session.cursor(session.readable_end() - 1);
-        desk.announcer.unlogged("event.redelivered", &session.name, &cursor, &payload, at.time)
+        desk.announcer.unlogged_event("event.redelivered", &session.name, &cursor, &payload, at.time)
     });
     let cursor = session.cursor(sequence);
     let stamp = DeliveryStamp { mode: logged.mode.max(subscription.mode), place: Some((sequence, &cursor)) };
@@ -136,16 +136,16 @@ pub(super) fn send(
     session.last_shown = session.last_shown.max(sequence);
     let messages = notice.iter().map(|notice| (notice, false, BESIDE_THE_LOG, None));
     let messages = messages.chain([(&logged.event, has_id, stamp, Some(lease))]);
-    if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.viewers.stream_of(worker))) {
-        session.deliveries.assign(key, worker, is_named);
+    if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.viewers.worker_stream(worker))) {
+        session.deliveries.assign_worker(key, worker, is_named);
         if let Some(worker) = session.viewers.get_mut(stream).and_then(|viewer| viewer.name.clone()) {
-            desk.ledger.write_delivery_edit(DeliveryEdit::SaveLease(LeaseRow {
+            desk.ledger.add_delivery_edit(DeliveryEdit::SaveLease(LeaseRow {
                 session: session.incarnation,
                 sequence,
                 subscription: number,
                 attempt: attempt.number,
                 worker,
-                task_hash: session.deliveries.get(key).map_or(0, Pending::task),
+                task_hash: session.deliveries.get(key).map_or(0, Pending::task_id_hash),
                 timeout_ms: lease.ack_timeout_ms,
             }));
         }
@@ -153,12 +153,14 @@ pub(super) fn send(
         messages.for_each(|(event, has_id, stamp, lease)| {
             write_attempt(&mut text, event, has_id.then(|| event.id()), &stamp, lease, session.version)
         });
-        session.viewers.note_sent(text.len());
-        desk.book.order_stream(of, stream, StreamOrder::Send(text));
+        session.viewers.record_sent_bytes(text.len());
+        desk.book.queue_stream_instruction(of, stream, StreamOrder::Send(text));
     } else {
-        messages.for_each(|(event, has_id, stamp, lease)| _ = desk.book.show_attempt(of, event, has_id, &stamp, lease));
+        messages.for_each(|(event, has_id, stamp, lease)| {
+            _ = desk.book.queue_live_attempt(of, event, has_id, &stamp, lease)
+        });
     }
     if let Some(notice) = notice {
-        desk.announcer.say(of, Arc::new(notice), false);
+        desk.announcer.enqueue(of, Arc::new(notice), false);
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::wire::json::{Kind, ObjectWriter, Value};
 
 use crate::sessions::endpoints;
-use crate::sessions::error::{ErrorCode, SessionFault};
+use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::pending::Nack;
-use crate::sessions::pending::lease::AnswerTarget;
+use crate::sessions::pending::lease::AckTarget;
 
 /// A nack's error code and message are truncated to these lengths, in bytes.
 const CODE_BYTES_MAX: usize = 64;
@@ -46,28 +46,32 @@ impl<'a> ControlAction<'a> {
     ///
     /// # Errors
     /// An ack or nack names no event, or a heartbeat interval is invalid.
-    pub fn of(event: &'a SessionEvent) -> Result<Self, SessionFault> {
+    pub fn from_event(event: &'a SessionEvent) -> Result<Self, SessionProtocolError> {
         let payload = event.payload();
         Ok(match event.kind() {
-            "event.acknowledged" => Self::Acknowledge(about(event, "acknowledged_event_id")?),
-            "event.rejected" => Self::Reject(about(event, "acknowledged_event_id")?, nack(payload.member("error"))),
+            "event.acknowledged" => Self::Acknowledge(referenced_event_id(event, "acknowledged_event_id")?),
+            "event.rejected" => {
+                Self::Reject(referenced_event_id(event, "acknowledged_event_id")?, parse_nack(payload.member("error")))
+            }
             "event.redelivered" | "event.dead_lettered" => {
-                let Some(about) = payload.present("original_event_id").and_then(Value::string) else {
+                let Some(about) = payload.non_null_member("original_event_id").and_then(Value::string) else {
                     return Ok(Self::Nothing);
                 };
                 let is_over = event.kind() == "event.dead_lettered";
-                let error = payload.present("error").or(payload.present("last_error"));
-                Self::Reject(about, Nack { retryable: !is_over, ..nack(error) })
+                let error = payload.non_null_member("error").or(payload.non_null_member("last_error"));
+                Self::Reject(about, Nack { retryable: !is_over, ..parse_nack(error) })
             }
             "subscription.requested" => Self::Subscribe,
-            "subscription.cancelled" => Self::Cancel(payload.present("subscription_id").and_then(Value::string)),
+            "subscription.cancelled" => {
+                Self::Cancel(payload.non_null_member("subscription_id").and_then(Value::string))
+            }
             "capabilities.requested" => Self::Capabilities,
-            "session.opened" => Self::Open(heartbeat(payload)?.or_else(|| offered_heartbeat(payload))),
+            "session.opened" => Self::Open(parse_heartbeat_interval(payload)?.or_else(|| offered_heartbeat(payload))),
             "session.ready" | "capabilities.declared" | "capabilities.changed" => {
                 offered_heartbeat(payload).map_or(Self::Nothing, Self::Offer)
             }
             "session.heartbeat" => {
-                let is_draining = payload.present("draining").is_some_and(|value| value.kind == Kind::True);
+                let is_draining = payload.non_null_member("draining").is_some_and(|value| value.kind == Kind::True);
                 match worker_name(event) {
                     Some(worker) if is_draining => Self::Drain(worker),
                     worker => Self::Heartbeat(worker),
@@ -90,10 +94,10 @@ impl<'a> ControlAction<'a> {
 }
 
 /// Returns the id of the event that an ack or nack refers to.
-fn about<'a>(event: &'a SessionEvent, name: &str) -> Result<Cow<'a, str>, SessionFault> {
-    let named = event.payload().present(name).and_then(Value::string);
+fn referenced_event_id<'a>(event: &'a SessionEvent, name: &str) -> Result<Cow<'a, str>, SessionProtocolError> {
+    let named = event.payload().non_null_member(name).and_then(Value::string);
     named.or_else(|| event.member(EventMember::CausationId).map(Cow::Borrowed)).ok_or_else(|| {
-        SessionFault::new(
+        SessionProtocolError::new(
             ErrorCode::ProtocolError,
             "set acknowledged_event_id or causation_id to the id of the event that you acknowledge or reject",
         )
@@ -101,27 +105,29 @@ fn about<'a>(event: &'a SessionEvent, name: &str) -> Result<Cow<'a, str>, Sessio
 }
 
 /// Returns the delivery that an ack or nack of `event_id` names.
-pub(super) fn target<'a>(answer: &SessionEvent, event_id: &'a str) -> AnswerTarget<'a> {
+pub(super) fn parse_ack_target<'a>(answer: &SessionEvent, event_id: &'a str) -> AckTarget<'a> {
     // In `event.redelivered`, `attempt` is the attempt that comes next.
-    let attempt = matches!(answer.kind(), "event.rejected" | "event.acknowledged").then(|| attempt(answer)).flatten();
-    let sequence = answer.payload().present("sequence").and_then(|value| value.text.parse().ok());
-    AnswerTarget { event_id, sequence, attempt }
+    let attempt = matches!(answer.kind(), "event.rejected" | "event.acknowledged")
+        .then(|| parse_attempt_number(answer))
+        .flatten();
+    let sequence = answer.payload().non_null_member("sequence").and_then(|value| value.text.parse().ok());
+    AckTarget { event_id, sequence, attempt }
 }
 
 /// Returns the `attempt` in an event's payload.
-pub(super) fn attempt(event: &SessionEvent) -> Option<u32> {
-    event.payload().present("attempt")?.text.parse().ok()
+pub(super) fn parse_attempt_number(event: &SessionEvent) -> Option<u32> {
+    event.payload().non_null_member("attempt")?.text.parse().ok()
 }
 
 /// Returns the `worker_id` in an event's payload.
 pub(super) fn worker_name(event: &SessionEvent) -> Option<Cow<'_, str>> {
-    event.payload().present("worker_id")?.string()
+    event.payload().non_null_member("worker_id")?.string()
 }
 
 /// Parses a nack's error. Its strings are truncated, because it is kept with the delivery.
-fn nack(error: Option<Value<'_>>) -> Nack {
+fn parse_nack(error: Option<Value<'_>>) -> Nack {
     let text = |name, most: usize| {
-        let text = error.and_then(|error| error.present(name)).and_then(Value::string_lossy);
+        let text = error.and_then(|error| error.non_null_member(name)).and_then(Value::string_lossy);
         text.map(|text| text[..text.floor_char_boundary(most)].to_owned())
     };
     let retryable = error.and_then(|error| error.member("retryable")).is_none_or(|value| value.kind != Kind::False);
@@ -135,13 +141,16 @@ fn nack(error: Option<Value<'_>>) -> Nack {
 
 /// Returns the interval under `capabilities`. An invalid one is ignored, because earlier versions accepted it.
 fn offered_heartbeat(payload: Value<'_>) -> Option<Duration> {
-    heartbeat(payload.present("capabilities")?).ok()?
+    parse_heartbeat_interval(payload.non_null_member("capabilities")?).ok()?
 }
 
-fn heartbeat(payload: Value<'_>) -> Result<Option<Duration>, SessionFault> {
-    let Some(asked) = payload.present("heartbeat_interval_ms") else { return Ok(None) };
-    let interval = (asked.kind == Kind::Number).then(|| endpoints::heartbeat(asked.text)).flatten();
+fn parse_heartbeat_interval(payload: Value<'_>) -> Result<Option<Duration>, SessionProtocolError> {
+    let Some(asked) = payload.non_null_member("heartbeat_interval_ms") else { return Ok(None) };
+    let interval = (asked.kind == Kind::Number).then(|| endpoints::parse_heartbeat_interval(asked.text)).flatten();
     interval.map(Some).ok_or_else(|| {
-        SessionFault::new(ErrorCode::InvalidEnvelope, "heartbeat_interval_ms must be a whole number of milliseconds")
+        SessionProtocolError::new(
+            ErrorCode::InvalidEnvelope,
+            "heartbeat_interval_ms must be a whole number of milliseconds",
+        )
     })
 }

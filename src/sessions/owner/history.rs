@@ -1,6 +1,6 @@
 //! Reads a session's logged events from memory, or else from the database.
 //!
-//! A caller that needs the database gets `Loading`, and tries again when the store has replied. The result is cached
+//! A caller that needs the database gets `QueryInFlight`, and tries again when the store has replied. The result is cached
 //! until the session's next query, so adjacent events need no further one.
 //!
 //! Invariant: a session has at most one query in flight.
@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use crate::base::time::Deadline;
 use crate::protocol::moment::Moment;
-use crate::store::{EventRow, Found, Question};
+use crate::store::{DeliveryQuery, EventRow, QueryResult};
 
-use super::book::session::Fetched;
-use super::desk::Desk;
 use super::ledger::rows;
 use super::routing::expires_at;
+use super::session_table::session::FetchedEvents;
+use super::state::OwnerState;
+use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::SessionRef;
-use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::PendingKey;
 
 const FETCHED_BYTES: usize = 64 << 10;
@@ -51,7 +51,7 @@ pub enum IdLookup {
 }
 
 /// Reads the event with this sequence.
-pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
+pub fn read_event(desk: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
     if desk.book.get(of).is_some_and(|session| session.held.is_withdrawn(sequence)) {
         return LogRead::Missing;
     }
@@ -59,16 +59,16 @@ pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> LogRe
     let note = desk.book.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
     let (mode, expires) = match note {
         Some((mode, expires_at)) => (mode, Some(expires_at)),
-        None => match fetch(desk, of, sequence) {
+        None => match fetch_stored_event(desk, of, sequence) {
             Ok(Some(row)) => {
                 text.extend_from_slice(&row.posted);
-                (DeliveryMode::of(&row.mode).unwrap_or_default(), None)
+                (DeliveryMode::from_wire_name(&row.mode).unwrap_or_default(), None)
             }
             Ok(None) => return LogRead::Missing,
-            Err(Loading) => return LogRead::Loading,
+            Err(QueryInFlight) => return LogRead::Loading,
         },
     };
-    let Some(event) = desk.announcer.read_again(&text) else { return LogRead::Missing };
+    let Some(event) = desk.announcer.parse_trusted(&text) else { return LogRead::Missing };
     // The database stores no monotonic deadline, so it is computed again from the event.
     let expires_at: Option<Deadline> = expires.unwrap_or_else(|| expires_at(&event, at));
     let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
@@ -77,11 +77,11 @@ pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> LogRe
 
 /// Returns whether the stored log has no event at a cursor's sequence, although it has older ones. The event was then
 /// lost in a crash or a restore. Returns `None` during a database read.
-pub(super) fn is_skipped(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> Option<bool> {
+pub(super) fn is_sequence_skipped(desk: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> Option<bool> {
     if !desk.book.get(of).is_some_and(|session| (session.oldest()..session.begins).contains(&sequence)) {
         return Some(false);
     }
-    match read(desk, at, of, sequence) {
+    match read_event(desk, at, of, sequence) {
         LogRead::Available(_) => Some(false),
         // The relay itself uses the sequence just before an event as a cursor.
         LogRead::Missing => Some(next_sequence(desk, of, sequence) > sequence + 1),
@@ -90,28 +90,29 @@ pub(super) fn is_skipped(desk: &mut Desk, at: Moment, of: SessionRef, sequence: 
 }
 
 /// Returns an event from the cached query result, or starts a query.
-fn fetch(desk: &mut Desk, of: SessionRef, sequence: u64) -> Result<Option<EventRow>, Loading> {
+fn fetch_stored_event(desk: &mut OwnerState, of: SessionRef, sequence: u64) -> Result<Option<EventRow>, QueryInFlight> {
     // A future sequence must not be cached as missing.
     let Some(session) = desk.book.get_mut(of).filter(|session| sequence < session.log.next()) else { return Ok(None) };
     if session.fetched.is_coming {
-        return Err(Loading);
+        return Err(QueryInFlight);
     }
     if session.reserved == 0 || session.fetched.sequences.contains(&sequence) {
         return Ok(session.fetched.rows.iter().find(|row| row.sequence == sequence).cloned());
     }
-    session.fetched = Fetched { is_coming: true, ..Fetched::default() };
+    session.fetched = FetchedEvents { is_coming: true, ..FetchedEvents::default() };
     let sequences = sequence..session.log.first().max(sequence + 1);
     let (session, bytes_max) = (session.incarnation, FETCHED_BYTES);
-    desk.ledger.ask(Question::Events { session, sequences: sequences.clone(), bytes_max }, (of, sequences));
-    Err(Loading)
+    desk.ledger
+        .query_store(DeliveryQuery::Events { session, sequences: sequences.clone(), bytes_max }, (of, sequences));
+    Err(QueryInFlight)
 }
 
 /// Returns the next sequence that may hold an event, after `sequence` has been read. A crash leaves a gap of billions.
 #[must_use]
-pub fn next_sequence(desk: &Desk, of: SessionRef, sequence: u64) -> u64 {
+pub fn next_sequence(desk: &OwnerState, of: SessionRef, sequence: u64) -> u64 {
     let next = sequence + 1;
     let Some(session) = desk.book.get(of).filter(|session| next < session.log.first()) else { return next };
-    let Fetched { sequences, rows, .. } = &session.fetched;
+    let FetchedEvents { sequences, rows, .. } = &session.fetched;
     if !sequences.contains(&sequence) {
         return next;
     }
@@ -120,10 +121,10 @@ pub fn next_sequence(desk: &Desk, of: SessionRef, sequence: u64) -> u64 {
 }
 
 /// Finds the oldest event with this id in a session's log.
-pub fn find(desk: &mut Desk, at: Moment, of: SessionRef, id: &str) -> IdLookup {
-    let alike: Vec<u64> = desk.book.with_id(of, id).collect();
+pub fn find_event_by_id(desk: &mut OwnerState, at: Moment, of: SessionRef, id: &str) -> IdLookup {
+    let alike: Vec<u64> = desk.book.sequences_for_event_id(of, id).collect();
     let has_this_id = |posted| matches!(posted, LogRead::Available(logged) if logged.event.id() == id);
-    let in_memory = alike.into_iter().find(|sequence| has_this_id(read(desk, at, of, *sequence)));
+    let in_memory = alike.into_iter().find(|sequence| has_this_id(read_event(desk, at, of, *sequence)));
     let Some(session) = desk.book.get_mut(of) else { return IdLookup::NotFound };
     if session.oldest() == session.log.first() {
         return in_memory.map_or(IdLookup::NotFound, IdLookup::At);
@@ -133,32 +134,38 @@ pub fn find(desk: &mut Desk, at: Moment, of: SessionRef, id: &str) -> IdLookup {
         _ if session.fetched.is_coming => IdLookup::Loading,
         Some((sought, found)) if sought == id => found.or(in_memory).map_or(IdLookup::NotFound, IdLookup::At),
         _ => {
-            session.fetched = Fetched { is_coming: true, sought: Some((id.to_owned(), None)), ..Fetched::default() };
-            let question = Question::SequenceOf { session: session.incarnation, event_id: id.to_owned() };
-            desk.ledger.ask(question, (of, 0..0));
+            session.fetched =
+                FetchedEvents { is_coming: true, sought: Some((id.to_owned(), None)), ..FetchedEvents::default() };
+            let question = DeliveryQuery::SequenceOf { session: session.incarnation, event_id: id.to_owned() };
+            desk.ledger.query_store(question, (of, 0..0));
             IdLookup::Loading
         }
     }
 }
 
 /// Caches a query's result. Returns its session, unless the query failed or the session is gone.
-pub fn on_found(desk: &mut Desk, at: Moment, token: u64, found: Option<Found>) -> Option<SessionRef> {
-    let (of, asked) = desk.ledger.answered(token)?;
+pub fn on_query_result(
+    desk: &mut OwnerState,
+    at: Moment,
+    token: u64,
+    found: Option<QueryResult>,
+) -> Option<SessionRef> {
+    let (of, asked) = desk.ledger.take_query_context(token)?;
     let session = desk.book.get_mut(of)?;
     match found {
-        Some(Found::Sequence(found)) => {
+        Some(QueryResult::Sequence(found)) => {
             let sought = session.fetched.sought.take().map(|(id, _)| (id, found));
-            session.fetched = Fetched { sought, ..Fetched::default() };
+            session.fetched = FetchedEvents { sought, ..FetchedEvents::default() };
         }
-        Some(Found::Events { rows, more }) => {
+        Some(QueryResult::Events { rows, more }) => {
             // A truncated result says nothing about the sequences after its last row.
             let end = rows.last().filter(|_| more).map_or(asked.end, |last| last.sequence + 1);
-            session.fetched = Fetched { sequences: asked.start..end, rows, ..Fetched::default() };
+            session.fetched = FetchedEvents { sequences: asked.start..end, rows, ..FetchedEvents::default() };
         }
         // A failed read does not show that the events are gone.
-        Some(Found::DeadLetters { .. } | Found::Count(_)) | None => {
+        Some(QueryResult::DeadLetters { .. } | QueryResult::Count(_)) | None => {
             session.fetched.again_at = Some(at.now.after(READ_RETRY_DELAY));
-            desk.book.review(of);
+            desk.book.refresh_session(of);
             return None;
         }
     }
@@ -166,23 +173,23 @@ pub fn on_found(desk: &mut Desk, at: Moment, token: u64, found: Option<Found>) -
 }
 
 /// Clears a failed query once its retry is due, so that the next read repeats it. Returns whether it did.
-pub fn retry_failed_read(desk: &mut Desk, at: Moment, of: SessionRef) -> bool {
+pub fn retry_failed_read(desk: &mut OwnerState, at: Moment, of: SessionRef) -> bool {
     let Some(session) = desk.book.get_mut(of) else { return false };
     let is_time = session.fetched.again_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_time {
-        session.fetched = Fetched::default();
+        session.fetched = FetchedEvents::default();
     }
     is_time
 }
 
 /// Removes the pending deliveries of an event that is no longer retained.
-pub fn drop_deliveries(desk: &mut Desk, of: SessionRef, sequence: u64) {
+pub fn drop_deliveries(desk: &mut OwnerState, of: SessionRef, sequence: u64) {
     let Some(session) = desk.book.get_mut(of) else { return };
     for key in session.deliveries.page(PendingKey { sequence, subscription: 0 }, sequence, usize::MAX) {
         session.deliveries.remove(key);
-        rows::settled(session, key).for_each(|edit| desk.ledger.keep(edit));
+        rows::delete_pending_edits(session, key).for_each(|edit| desk.ledger.add_retried_edit(edit));
     }
 }
 
 /// A query is in flight.
-struct Loading;
+struct QueryInFlight;

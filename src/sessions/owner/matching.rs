@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use crate::engine::service::CoreId;
 
-use super::book::SessionBook;
-use super::book::listing::TenantIndex;
+use super::session_table::SessionTable;
+use super::session_table::admin_indexes::TenantIndex;
+pub use crate::sessions::compat::owner_matching::*;
+use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::filter::index::FilterIndex;
 use crate::sessions::filter::{SessionFilter, Subject};
 use crate::sessions::mail::SessionRef;
-use crate::sessions::mode::DeliveryMode;
 use crate::sessions::shared::SessionsShared;
 
 /// A handle to a subscription on this core.
@@ -38,7 +39,7 @@ pub struct Origin {
 
 /// A subscription that matches an event.
 #[derive(Debug, Clone, Copy)]
-pub struct Matched {
+pub struct MatchedSubscription {
     /// The subscription.
     pub by: SubscriptionRef,
     /// The delivery mode for this event.
@@ -65,19 +66,19 @@ impl Subscribers {
     }
 
     /// Adds a subscription, which from now on matches events posted on any core.
-    pub fn enter(&mut self, book: &SessionBook, of: SubscriptionRef) {
+    pub fn insert(&mut self, book: &SessionTable, of: SubscriptionRef) {
         let Some(session) = book.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
-        self.index_ids(book, of, true);
+        self.update_id_index(book, of, true);
         self.index.insert(&subscription.filter, of);
         self.shared.subscribing.set(self.core, true);
     }
 
     /// Removes a subscription, so that it matches no more events.
-    pub fn leave(&mut self, book: &SessionBook, of: SubscriptionRef) {
+    pub fn remove(&mut self, book: &SessionTable, of: SubscriptionRef) {
         let Some(session) = book.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
-        self.index_ids(book, of, false);
+        self.update_id_index(book, of, false);
         self.index.remove(&subscription.filter, of);
         if self.index.is_empty() {
             self.shared.subscribing.set(self.core, false);
@@ -85,14 +86,14 @@ impl Subscribers {
     }
 
     /// Replaces a subscription's filter. Other cores keep sending their events to this one meanwhile.
-    pub(crate) fn refilter(&mut self, of: SubscriptionRef, current: &mut SessionFilter, new: SessionFilter) {
+    pub(crate) fn replace_filter(&mut self, of: SubscriptionRef, current: &mut SessionFilter, new: SessionFilter) {
         self.index.remove(current, of);
         self.index.insert(&new, of);
         *current = new;
     }
 
     /// Adds all ids of a subscription to the index, or removes them.
-    pub(crate) fn index_ids(&mut self, book: &SessionBook, of: SubscriptionRef, is_present: bool) {
+    pub(crate) fn update_id_index(&mut self, book: &SessionTable, of: SubscriptionRef, is_present: bool) {
         let Some(session) = book.get(of.session) else { return };
         let current = session.subscriptions.get(&of.number).map(|subscription| &subscription.id);
         let superseded = session.superseded.iter().filter(|request| request.subscription == of.number);
@@ -106,7 +107,7 @@ impl Subscribers {
     }
 
     /// Returns the subscriptions that match an event, sorted by session.
-    pub fn matching(&mut self, book: &SessionBook, event: &SessionEvent, origin: &Origin) -> Vec<Matched> {
+    pub fn matching(&mut self, book: &SessionTable, event: &SessionEvent, origin: &Origin) -> Vec<MatchedSubscription> {
         if self.index.is_empty() {
             return Vec::new();
         }
@@ -119,13 +120,13 @@ impl Subscribers {
             let subscription = session.subscriptions.get(&by.number)?;
             let is_for_it = origin.is_logged || origin.session != Some(by.session);
             let mode = if is_trackable { subscription.mode } else { DeliveryMode::BestEffort };
-            (is_for_it && subscription.filter.matches(&subject)).then_some(Matched { by, mode })
+            (is_for_it && subscription.filter.matches(&subject)).then_some(MatchedSubscription { by, mode })
         };
         self.candidates.iter().filter_map(matches).collect()
     }
 
     #[cfg(test)]
-    pub(super) fn check_empty(&self) {
+    pub(super) fn assert_empty(&self) {
         assert!(self.index.is_empty(), "{self:?}");
     }
 }

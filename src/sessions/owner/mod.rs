@@ -2,16 +2,16 @@
 //!
 //! | File | Contents |
 //! |---|---|
-//! | `desk.rs` | the state that all files here share |
-//! | `book/` | the session table, logs and attached streams |
+//! | `state.rs` | the state that all files here share |
+//! | `session_table/` | the session table, logs and attached streams |
 //! | `posts.rs`, `control.rs` | posted events, and the control events among them |
 //! | `routing.rs`, `matching.rs` | routing of an event to logs and streams |
 //! | `routing/admission.rs` | duplicates and full subscriptions |
-//! | `routing/live.rs` | sending events to live streams, after their commit if they are tracked |
+//! | `routing/live_streams.rs` | sending events to live streams, after their commit if they are tracked |
 //! | `subscriptions.rs`, `acks.rs` | subscriptions; acks and nacks |
-//! | `pages.rs`, `replays.rs`, `history.rs` | streams that catch up, replays from a cursor, and reading the log |
+//! | `log_reader.rs`, `replays.rs`, `history.rs` | streams that catch up, replays from a cursor, and reading the log |
 //! | `attempts.rs`, `attempts/` | retries, dead letters, work queues and workers |
-//! | `lives.rs`, `timeouts.rs` | opening and ending sessions; timeouts, dormancy and expiry |
+//! | `lifecycle.rs`, `timeouts.rs` | opening and ending sessions; timeouts, dormancy and expiry |
 //! | `admin_queries.rs` | replies to admin queries |
 //! | `ledger/` | uncommitted database changes and the requests that wait for them |
 //!
@@ -21,17 +21,17 @@
 mod acks;
 mod admin_queries;
 mod attempts;
-pub mod book;
 mod control;
-pub mod desk;
 mod history;
 pub mod ledger;
-pub mod lives;
+pub mod lifecycle;
+mod log_reader;
 pub mod matching;
-mod pages;
 mod posts;
 mod replays;
 pub mod routing;
+pub mod session_table;
+pub mod state;
 pub(crate) mod subscriptions;
 mod timeouts;
 
@@ -42,25 +42,26 @@ use std::time::Duration;
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, CoreId, Work};
 use crate::protocol::moment::Moment;
-use crate::store::{StoreAnswer, StoreHandle};
+use crate::store::{StoreHandle, StoreResponse};
 
-use super::admin::questions::AdminPart;
-use super::mail::decoded::{DecodedMail, ForOwner};
+use super::admin::queries::AdminPart;
+use super::mail::decoded::{DecodedMail, MailForOwner};
 use super::mail::notice::{SessionNotice, StreamOptions};
-use super::mail::{Attach, Attached, Outbound, PostRefusal, SessionMail, SessionRef};
+use super::mail::{AttachReply, AttachRequest, Outbound, PostRejection, SessionMail, SessionRef};
 use super::pending::fleet::Departure;
 use super::shared::SessionsShared;
 use attempts::budget::TimerBudget;
 use attempts::{HELD_TIME, dispatch, workers};
-use book::session::SessionStage;
-use book::{SessionEnd, SessionStanding};
-use desk::Desk;
 use ledger::{CommitWaiter, LedgerEntry};
-use lives::SessionEnding;
-use pages::LogReader;
+use lifecycle::SessionEnding;
+use log_reader::LogReader;
 use replays::{LogReplay, ReplayProgress};
 use routing::fanout::BatchFanout;
+use session_table::session::SessionStage;
+use session_table::{SessionEnd, SessionLookup};
+use state::OwnerState;
 
+pub use crate::sessions::compat::owner::*;
 pub use ledger::rows::SEQUENCES_RESERVED;
 
 /// While a message takes several iterations, live text is held back so that each stream needs only one write. It is
@@ -71,7 +72,7 @@ const REPLAYED_PER_TURN: usize = 1024;
 /// The component that holds one core's sessions and handles all messages for them.
 #[derive(Debug)]
 pub struct SessionOwner {
-    desk: Desk,
+    desk: OwnerState,
     /// Ended sessions and subscriptions whose pending deliveries are becoming dead letters.
     endings: VecDeque<SessionEnding>,
     /// Streams whose next page waits for the store, by session.
@@ -86,7 +87,7 @@ pub struct SessionOwner {
     posting: Option<(SessionRef, Option<Arc<str>>)>,
     /// When `endings` is tried again, while dead letters cannot be written.
     held_until: Option<Deadline>,
-    /// The number of `Stored` replies that other owners owe for the relay's own events.
+    /// The number of `StoredEvent` replies that other owners owe for the relay's own events.
     awaited_replies: usize,
     /// For each finished deletion of a dead letter, whether it was stored.
     deletion_results: Vec<bool>,
@@ -103,7 +104,7 @@ impl SessionOwner {
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {
-            desk: Desk::new(core, shared, store),
+            desk: OwnerState::new(core, shared, store),
             endings: VecDeque::new(),
             stalled: HashMap::new(),
             stream_options: HashMap::new(),
@@ -121,20 +122,32 @@ impl SessionOwner {
     }
 
     /// Returns the owner's state, for recovery, reloads and admin changes.
-    pub fn desk(&mut self) -> &mut Desk {
+    pub fn state_mut(&mut self) -> &mut OwnerState {
         &mut self.desk
     }
 
     /// Handles a message for an owner. Returns any unfinished rest, which must be handled first in the next iteration.
-    pub fn take(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: SessionMail) -> Option<SessionMail> {
+    pub fn handle_mail(
+        &mut self,
+        at: Moment,
+        sent: &mut Outbound,
+        from: CoreId,
+        mail: SessionMail,
+    ) -> Option<SessionMail> {
         let DecodedMail::Owner(message) = mail.decode() else {
             tracing::error!("a session owner dropped a message that was addressed to a client connection");
             return None;
         };
-        self.handle(at, sent, from, message).map(SessionMail::from)
+        self.handle_decoded_mail(at, sent, from, message).map(SessionMail::from)
     }
 
-    pub(super) fn handle(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: ForOwner) -> Option<ForOwner> {
+    pub(super) fn handle_decoded_mail(
+        &mut self,
+        at: Moment,
+        sent: &mut Outbound,
+        from: CoreId,
+        mail: MailForOwner,
+    ) -> Option<MailForOwner> {
         self.desk.spent = 0;
         self.fanout = self.fanout.take().and_then(|batch| batch.advance(&mut self.desk, at));
         if self.fanout.is_some() {
@@ -142,25 +155,31 @@ impl SessionOwner {
         }
         let mut rest = None;
         match mail {
-            ForOwner::Post(part) => rest = self.post(at, sent, from, part).map(ForOwner::Post),
-            ForOwner::Routed(routed) => rest = self.take_routed(at, sent, routed).map(ForOwner::Routed),
-            ForOwner::Attach(wanted) => self.attach(at, sent, from, *wanted),
-            ForOwner::ReadOn { conn, session, from: place } => {
-                self.read_on(at, sent, LogReader::go_on(session, (from, conn), place));
+            MailForOwner::Post(part) => rest = self.handle_post_part(at, sent, from, part).map(MailForOwner::Post),
+            MailForOwner::Routed(routed) => {
+                rest = self.deliver_routed_events(at, sent, routed).map(MailForOwner::Routed)
             }
-            ForOwner::Taken { session } => {
-                self.replays.iter_mut().for_each(|replay| replay.on_taken(session, from));
+            MailForOwner::Attach(wanted) => self.attach_stream(at, sent, from, *wanted),
+            MailForOwner::ReadOn { conn, session, from: place } => {
+                self.send_next_page(at, sent, LogReader::from_position(session, (from, conn), place));
+            }
+            MailForOwner::Taken { session } => {
+                self.replays.iter_mut().for_each(|replay| replay.on_streams_drained(session, from));
                 if let Some(open) = self.desk.book.get_mut(session) {
-                    open.viewers.confirm(from);
+                    open.viewers.confirm_drained(from);
                 }
             }
-            ForOwner::Detach { conn, session } => self.detach(at, from, conn, session),
-            ForOwner::Ask(ask) => self.endings.extend(admin_queries::report(&mut self.desk, at, sent, from, &ask)),
-            ForOwner::Store(answer) => self.on_store_answer(at, sent, answer),
-            ForOwner::Notice(SessionNotice::Options { conn, options }) => {
+            MailForOwner::Detach { conn, session } => self.detach_stream(at, from, conn, session),
+            MailForOwner::Ask(ask) => {
+                self.endings.extend(admin_queries::handle_admin_query(&mut self.desk, at, sent, from, &ask))
+            }
+            MailForOwner::Store(answer) => self.on_store_response(at, sent, answer),
+            MailForOwner::Notice(SessionNotice::Options { conn, options }) => {
                 _ = self.stream_options.insert((from, conn), options)
             }
-            ForOwner::Notice(SessionNotice::Dismissed { conn, session }) => self.note_dismissed(from, conn, session),
+            MailForOwner::Notice(SessionNotice::Dismissed { conn, session }) => {
+                self.record_relay_disconnect(from, conn, session)
+            }
         }
         self.route_announcements(at, sent);
         self.is_mid_message = rest.is_some() && self.fanout.is_none();
@@ -169,7 +188,7 @@ impl SessionOwner {
 
     /// Returns the cost of the last message, measured in deliveries of small events.
     #[must_use]
-    pub const fn spent(&self) -> usize {
+    pub const fn last_message_cost(&self) -> usize {
         self.desk.spent
     }
 
@@ -183,14 +202,14 @@ impl SessionOwner {
     }
 
     /// Records that the relay itself is closing a stream, so that the disconnection does not count as a worker failure.
-    fn note_dismissed(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
+    fn record_relay_disconnect(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
         if let Some(viewer) = self.desk.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
             viewer.is_dismissed = true;
         }
     }
 
     /// Records that another owner has handled one of the relay's own events.
-    pub fn on_heard(&mut self) {
+    pub fn on_relay_event_handled(&mut self) {
         self.awaited_replies -= 1;
     }
 
@@ -198,7 +217,7 @@ impl SessionOwner {
     pub fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
         let mut left = self.timers.grant(!sent.is_empty());
         // Dead letters that cannot be written would pile up in memory, so none are made.
-        let is_held = !self.endings.is_empty() && !self.desk.ledger.admits() && !self.is_draining;
+        let is_held = !self.endings.is_empty() && !self.desk.ledger.can_accept_edits() && !self.is_draining;
         self.held_until = is_held.then(|| at.now.after(HELD_TIME));
         if !is_held {
             self.advance_endings(at, sent, &mut left);
@@ -206,36 +225,36 @@ impl SessionOwner {
         let mut work = Work::Idle;
         if !self.is_draining {
             self.run_timers(at, sent, left);
-            work = self.replay(at);
+            work = self.advance_replays(at);
         }
         if !is_held && !self.endings.iter().all(|ending| ending.is_waiting(&self.desk)) {
             work = Work::Left;
         }
         self.route_announcements(at, sent);
         let fresh_max = self.desk.shared.limits.session_bytes_max / self.desk.shared.owners.cores() / UNFLUSHED_DIVISOR;
-        if !self.is_mid_message || self.desk.book.fresh_bytes() > fresh_max {
+        if !self.is_mid_message || self.desk.book.unflushed_bytes() > fresh_max {
             self.desk.book.flush(sent);
         }
-        self.timers.end_turn(!self.is_draining && self.desk.book.due(at.now).is_some());
+        self.timers.end_iteration(!self.is_draining && self.desk.book.due_session(at.now).is_some());
         self.desk.ledger.commit();
         work
     }
 
     fn route_announcements(&mut self, at: Moment, sent: &mut Outbound) {
-        self.awaited_replies += routing::spread_told(&mut self.desk, at, sent);
+        self.awaited_replies += routing::route_relay_events(&mut self.desk, at, sent);
     }
 
     /// Attaches a stream, opening the session if necessary, and sends its first page.
-    fn attach(&mut self, at: Moment, sent: &mut Outbound, core: CoreId, wanted: Attach) {
-        let Attach { conn, session: name, heartbeat, last_event_id } = wanted;
+    fn attach_stream(&mut self, at: Moment, sent: &mut Outbound, core: CoreId, wanted: AttachRequest) {
+        let AttachRequest { conn, session: name, heartbeat, last_event_id } = wanted;
         let options = self.stream_options.remove(&(core, conn)).unwrap_or_default();
-        let refusal = |status, message: &'static str| Err(PostRefusal { status, message: message.into() });
+        let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
         let found = match self.desk.book.find(&name, at.now) {
-            SessionStanding::Open(session) => Ok(session),
-            SessionStanding::Foreign => refusal(404, "session_id: no such session"),
-            SessionStanding::Ended(SessionEnd::Closed) => refusal(410, posts::CLOSED_BY_CLIENT),
-            SessionStanding::Ended(SessionEnd::Left) | SessionStanding::Unknown => {
-                lives::open_in(&mut self.desk, at, &name, heartbeat, options.version)
+            SessionLookup::Open(session) => Ok(session),
+            SessionLookup::Foreign => refusal(404, "session_id: no such session"),
+            SessionLookup::Ended(SessionEnd::Closed) => refusal(410, posts::CLOSED_BY_CLIENT),
+            SessionLookup::Ended(SessionEnd::Left) | SessionLookup::Unknown => {
+                lifecycle::open_with_version(&mut self.desk, at, &name, heartbeat, options.version)
             }
         };
         let session = match found {
@@ -243,29 +262,29 @@ impl SessionOwner {
             Err(refusal) => return sent.push_back((core, SessionMail::Attached { conn, attached: Err(refusal) })),
         };
         if let Some(version) = options.version {
-            lives::set_version(&mut self.desk, at, session, version);
+            lifecycle::set_version(&mut self.desk, at, session, version);
         }
         if let Some(interval) = heartbeat {
-            lives::set_heartbeat(&mut self.desk, at, sent, session, interval);
+            lifecycle::set_heartbeat(&mut self.desk, at, sent, session, interval);
         }
         self.route_announcements(at, sent);
-        workers::attach(&mut self.desk, at, session, (core, conn), options);
+        workers::attach_stream(&mut self.desk, at, session, (core, conn), options);
         let Some(open) = self.desk.book.get_mut(session) else { return };
         // In a new session, `Last-Event-ID` comes from an earlier one, whose version is unknown.
         open.is_version_chosen |= last_event_id.is_some() && open.stage == SessionStage::Ready;
-        let attached = Ok(Attached { session, heartbeat: open.heartbeat });
+        let attached = Ok(AttachReply { session, heartbeat: open.heartbeat });
         sent.push_back((core, SessionMail::Attached { conn, attached }));
-        let reader = LogReader::begin(&mut self.desk, at, session, (core, conn), last_event_id);
+        let reader = LogReader::for_new_stream(&mut self.desk, at, session, (core, conn), last_event_id);
         if let Some(open) = self.desk.book.get_mut(session).filter(|open| open.stage == SessionStage::Opened) {
             open.stage = SessionStage::Ready;
-            lives::save(&mut self.desk, session);
+            lifecycle::save_session(&mut self.desk, session);
         }
-        self.desk.book.review(session);
-        self.read_on(at, sent, reader);
+        self.desk.book.refresh_session(session);
+        self.send_next_page(at, sent, reader);
     }
 
     /// Sends a stream its next page, or makes it wait until a database read completes.
-    fn read_on(&mut self, at: Moment, sent: &mut Outbound, mut reader: LogReader) {
+    fn send_next_page(&mut self, at: Moment, sent: &mut Outbound, mut reader: LogReader) {
         let (session, (core, conn)) = (reader.session(), reader.conn());
         if !self.desk.book.get(session).is_some_and(|open| open.viewers.has(core, conn)) {
             return;
@@ -279,33 +298,33 @@ impl SessionOwner {
             && let Some(open) = self.desk.book.get_mut(session)
         {
             open.viewers.go_live(core, conn);
-            open.viewers.note_sent(page.text.len().saturating_sub(open.viewers.outstanding()));
+            open.viewers.record_sent_bytes(page.text.len().saturating_sub(open.viewers.outstanding_bytes()));
             open.last_shown = open.last_shown.max(open.readable_end() - 1);
             open.missed = Vec::new();
-            self.desk.book.review(session);
+            self.desk.book.refresh_session(session);
         }
         // Charging for the page lets stalled streams be detected before many more pages are built.
-        self.desk.spent += routing::cost_of(page.text.len());
+        self.desk.spent += routing::copy_cost(page.text.len());
         sent.push_back((core, SessionMail::Page { conn, page }));
     }
 
     /// Removes a closed stream, and its session if that is over.
-    fn detach(&mut self, at: Moment, core: CoreId, conn: ConnId, of: SessionRef) {
+    fn detach_stream(&mut self, at: Moment, core: CoreId, conn: ConnId, of: SessionRef) {
         if !self.desk.book.get(of).is_some_and(|session| session.viewers.has(core, conn)) {
             return;
         }
         let why = if self.is_draining { Departure::Orderly } else { Departure::Failure };
-        workers::leave(&mut self.desk, at, of, (core, conn), why, self.reconnect_time);
+        workers::detach_stream(&mut self.desk, at, of, (core, conn), why, self.reconnect_time);
         let Some(session) = self.desk.book.get_mut(of) else { return };
         if session.viewers.is_empty() {
             // The next stream starts with all pending deliveries anyway.
             session.missed = Vec::new();
             self.stalled.remove(&of);
         }
-        if lives::is_done_with(session) {
+        if lifecycle::is_removable(session) {
             self.desk.book.remove(of);
         } else {
-            self.desk.book.review(of);
+            self.desk.book.refresh_session(of);
         }
     }
 
@@ -313,18 +332,18 @@ impl SessionOwner {
     fn advance_endings(&mut self, at: Moment, sent: &mut Outbound, left: &mut usize) {
         for _ in 0..self.endings.len() {
             let Some(mut ending) = self.endings.pop_front() else { break };
-            if !ending.go_on(&mut self.desk, at, left) {
+            if !ending.advance(&mut self.desk, at, left) {
                 self.endings.push_back(ending);
                 continue;
             }
             // The session's final event.
-            if let Some((session, last)) = ending.last() {
-                self.desk.announcer.say(session, last, true);
+            if let Some((session, last)) = ending.take_final_event() {
+                self.desk.announcer.enqueue(session, last, true);
                 self.route_announcements(at, sent);
-                lives::close(&mut self.desk, sent, session);
+                lifecycle::close(&mut self.desk, sent, session);
             }
-            if let Some(asked) = ending.asked() {
-                self.desk.ledger.wait(asked);
+            if let Some(asked) = ending.take_ledger_entry() {
+                self.desk.ledger.add_waiting_entry(asked);
             }
         }
     }
@@ -332,27 +351,27 @@ impl SessionOwner {
     /// Runs the due timers of sessions, within the work limit `left`.
     fn run_timers(&mut self, at: Moment, sent: &mut Outbound, mut left: usize) {
         while left > 0
-            && let Some(session) = self.desk.book.due(at.now)
+            && let Some(session) = self.desk.book.due_session(at.now)
         {
             left -= 1;
             if history::retry_failed_read(&mut self.desk, at, session) {
-                self.resume(at, sent, session);
+                self.resume_waiting_streams(at, sent, session);
             }
-            attempts::handle_due(&mut self.desk, at, session, &mut left);
+            attempts::handle_due_deliveries(&mut self.desk, at, session, &mut left);
             workers::run_timers(&mut self.desk, at, session);
             dispatch::send_queued(&mut self.desk, at, session);
             routing::trim_history(&mut self.desk, at, session);
             self.check_timeouts(at, sent, session);
-            self.desk.book.review(session);
+            self.desk.book.refresh_session(session);
         }
     }
 
     /// Advances the replays that are not blocked.
-    fn replay(&mut self, at: Moment) -> Work {
+    fn advance_replays(&mut self, at: Moment) -> Work {
         let mut left = REPLAYED_PER_TURN;
         self.replays.retain_mut(|replay| {
             loop {
-                match replay.go_on(&mut self.desk, at) {
+                match replay.advance(&mut self.desk, at) {
                     ReplayProgress::On if left > 0 => left -= 1,
                     progress => return progress != ReplayProgress::Over,
                 }
@@ -361,28 +380,28 @@ impl SessionOwner {
         if left == 0 { Work::Left } else { Work::Idle }
     }
 
-    fn on_store_answer(&mut self, at: Moment, sent: &mut Outbound, answer: StoreAnswer) {
+    fn on_store_response(&mut self, at: Moment, sent: &mut Outbound, answer: StoreResponse) {
         match answer {
-            StoreAnswer::Committed { ticket } => {
-                let entries = self.desk.ledger.settle(ticket);
+            StoreResponse::Committed { ticket } => {
+                let entries = self.desk.ledger.take_finished_entries(ticket);
                 let sessions = end_commit(&mut self.desk, &entries, true);
-                entries.into_iter().for_each(|entry| self.confirm(at, sent, entry));
+                entries.into_iter().for_each(|entry| self.complete_ledger_entry(at, sent, entry));
                 self.finish_commit(at, sent, ticket, &sessions, true);
             }
-            StoreAnswer::Failed { ticket } => {
-                self.desk.ledger.forget_unstored(ticket);
+            StoreResponse::Failed { ticket } => {
+                self.desk.ledger.remove_unstored_fingerprints(ticket);
                 // A repeated subscription request wrote nothing. Its answer depends on what is left after the rollback.
                 let is_repeat = |entry: &LedgerEntry| matches!(entry, LedgerEntry::Resubscribed(..));
                 let (repeats, failed): (Vec<_>, Vec<_>) =
-                    self.desk.ledger.settle(ticket).into_iter().partition(is_repeat);
+                    self.desk.ledger.take_finished_entries(ticket).into_iter().partition(is_repeat);
                 let sessions = end_commit(&mut self.desk, &failed, false);
                 failed.into_iter().rev().for_each(|entry| roll_back(&mut self.desk, at, sent, entry));
-                repeats.into_iter().for_each(|entry| self.confirm(at, sent, entry));
+                repeats.into_iter().for_each(|entry| self.complete_ledger_entry(at, sent, entry));
                 self.finish_commit(at, sent, ticket, &sessions, false);
             }
-            StoreAnswer::Answered { token, found } => {
-                if let Some(session) = history::on_found(&mut self.desk, at, token, found) {
-                    self.resume(at, sent, session);
+            StoreResponse::Answered { token, found } => {
+                if let Some(session) = history::on_query_result(&mut self.desk, at, token, found) {
+                    self.resume_waiting_streams(at, sent, session);
                 }
             }
         }
@@ -397,7 +416,7 @@ impl SessionOwner {
         sessions: &[SessionRef],
         is_stored: bool,
     ) {
-        sessions.iter().for_each(|of| routing::live::release_held(&mut self.desk, at, *of));
+        sessions.iter().for_each(|of| routing::live_streams::release_held_events(&mut self.desk, at, *of));
         while let Some(waiter) = self.desk.ledger.take_waiter(ticket) {
             match waiter {
                 CommitWaiter::Redrive { core, subscriptions } => {
@@ -409,15 +428,15 @@ impl SessionOwner {
     }
 
     /// Resumes the streams that waited for a database read.
-    fn resume(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef) {
+    fn resume_waiting_streams(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef) {
         for reader in self.stalled.remove(&session).unwrap_or_default() {
-            self.read_on(at, sent, reader);
+            self.send_next_page(at, sent, reader);
         }
-        self.desk.book.review(session);
+        self.desk.book.refresh_session(session);
     }
 
     /// Completes a ledger entry whose commit succeeded.
-    fn confirm(&mut self, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
+    fn complete_ledger_entry(&mut self, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
         match entry {
             LedgerEntry::Tracked(..)
             | LedgerEntry::Settled(..)
@@ -425,17 +444,17 @@ impl SessionOwner {
             | LedgerEntry::Redriven(..) => {}
             LedgerEntry::SettledAgain(session, key) => _ = acks::untrack(&mut self.desk, session, key),
             LedgerEntry::Subscribed(session, number, cause) => {
-                subscriptions::confirm(&mut self.desk, at, session, number, &cause);
-                self.replays.iter_mut().for_each(|replay| replay.confirm(session, number));
+                subscriptions::emit_subscription_created(&mut self.desk, at, session, number, &cause);
+                self.replays.iter_mut().for_each(|replay| replay.on_subscription_stored(session, number));
             }
             LedgerEntry::Resubscribed(session, number, cause) => {
-                subscriptions::confirm_again(&mut self.desk, at, session, number, &cause);
-                self.replays.iter_mut().for_each(|replay| replay.confirm(session, number));
+                subscriptions::confirm_repeated_request(&mut self.desk, at, session, number, &cause);
+                self.replays.iter_mut().for_each(|replay| replay.on_subscription_stored(session, number));
             }
             LedgerEntry::Unsubscribed(core) => {
                 sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(Some(true)))))
             }
-            LedgerEntry::Post { post, failed, .. } => self.desk.ledger.reply(sent, post, failed),
+            LedgerEntry::Post { post, failed, .. } => self.desk.ledger.send_stored_reply(sent, post, failed),
         }
     }
 
@@ -446,12 +465,12 @@ impl SessionOwner {
     }
 
     #[cfg(test)]
-    pub(in crate::sessions) fn check_empty(&self) {
+    pub(in crate::sessions) fn assert_empty(&self) {
         assert!(self.is_idle() && self.endings.is_empty() && self.replays.is_empty(), "{self:?}");
         assert!(self.stream_options.is_empty(), "{self:?}");
-        assert!(self.stalled.is_empty() && self.desk.announcer.is_silent(), "{self:?}");
-        self.desk.book.check_empty();
-        self.desk.subscribers.check_empty();
+        assert!(self.stalled.is_empty() && self.desk.announcer.is_empty(), "{self:?}");
+        self.desk.book.assert_empty();
+        self.desk.subscribers.assert_empty();
     }
 
     /// Stops timers for shutdown. Sessions stay open, so that clients can resume them after the restart.
@@ -467,7 +486,7 @@ impl SessionOwner {
 }
 
 /// Records that the commit of the events in `entries` has finished. Returns the sessions in which any waited for it.
-fn end_commit(desk: &mut Desk, entries: &[LedgerEntry], is_stored: bool) -> Vec<SessionRef> {
+fn end_commit(desk: &mut OwnerState, entries: &[LedgerEntry], is_stored: bool) -> Vec<SessionRef> {
     let mut sessions = Vec::new();
     for entry in entries {
         if let LedgerEntry::Tracked(of, key) = entry
@@ -486,26 +505,28 @@ fn end_commit(desk: &mut Desk, entries: &[LedgerEntry], is_stored: bool) -> Vec<
 }
 
 /// Rolls back a ledger entry whose commit failed.
-fn roll_back(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
+fn roll_back(desk: &mut OwnerState, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
     match entry {
         LedgerEntry::Tracked(session, key) => {
             if !acks::untrack(desk, session, key) {
-                desk.ledger.forget(session, key);
+                desk.ledger.cancel_ack_rollback(session, key);
             }
         }
-        LedgerEntry::Settled(session, key, before) => acks::restore(desk, at, session, key, before),
+        LedgerEntry::Settled(session, key, before) => acks::restore_delivery(desk, at, session, key, before),
         LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) | LedgerEntry::Redriven(..) => {}
         LedgerEntry::Unsubscribed(core) => sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(None)))),
         LedgerEntry::Refused(session, key, before) => acks::undo_nack(desk, at, session, key, before),
-        LedgerEntry::Subscribed(session, number, cause) => subscriptions::revoke(desk, at, session, number, &cause),
+        LedgerEntry::Subscribed(session, number, cause) => {
+            subscriptions::roll_back_subscription(desk, at, session, number, &cause)
+        }
         LedgerEntry::Post { post, session, stored, mut failed } => {
             for (index, event) in stored {
                 failed.push(index);
                 if let Some(session) = session {
-                    posts::refuse(desk, at, session, &event);
+                    posts::emit_event_rejected(desk, at, session, &event);
                 }
             }
-            desk.ledger.reply(sent, post, failed);
+            desk.ledger.send_stored_reply(sent, post, failed);
         }
     }
 }

@@ -11,26 +11,26 @@ use std::time::Duration;
 use crate::engine::service::CoreId;
 
 use super::attempts::workers;
-use super::book::session::OpenSession;
-use super::book::{SessionEnd, SessionStanding};
 use super::control::{self, ControlAction};
-use super::desk::Desk;
 use super::ledger::LedgerEntry;
-use super::lives::{self, SessionEnding};
+use super::lifecycle::{self, SessionEnding};
 use super::matching::Origin;
-use super::routing::fanout::{BatchFanout, is_plain};
+use super::routing::fanout::{BatchFanout, is_batchable};
 use super::routing::{self, NotStored, admission};
+use super::session_table::session::OpenSession;
+use super::session_table::{SessionEnd, SessionLookup};
+use super::state::OwnerState;
 use super::subscriptions::updates;
 use super::{SessionOwner, acks, subscriptions};
 use crate::protocol::moment::Moment;
-use crate::sessions::announce;
 use crate::sessions::endpoints::LOCAL;
-use crate::sessions::error::{ErrorCode, SessionFault};
+use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::{EventMember, SessionEvent};
-use crate::sessions::intake::NOT_STORED;
 use crate::sessions::mail::{
-    Outbound, PostPart, PostRef, PostRefusal, RoutedEvents, SessionMail, SessionName, SessionRef,
+    Outbound, PostPart, PostRef, PostRejection, RoutedEvents, SessionMail, SessionName, SessionRef,
 };
+use crate::sessions::post_intake::NOT_STORED;
+use crate::sessions::relay_events;
 
 /// The work limit for one part per iteration, in deliveries of small events.
 const DELIVERIES_PER_PART: usize = 2048;
@@ -39,7 +39,7 @@ pub(super) const CLOSED_BY_CLIENT: &str = "session_id: a client closed this sess
 
 impl SessionOwner {
     /// Handles a part of a POST and replies with its outcome. Returns the part if it needs another iteration.
-    pub(super) fn post(
+    pub(super) fn handle_post_part(
         &mut self,
         at: Moment,
         sent: &mut Outbound,
@@ -47,32 +47,41 @@ impl SessionOwner {
         mut part: Box<PostPart>,
     ) -> Option<Box<PostPart>> {
         let post = PostRef { core: from, post: Some(part.post) };
-        let found = find(&mut self.desk, at, &part);
+        let found = find_or_open_session(&mut self.desk, at, &part);
         self.route_announcements(at, sent);
         match found {
             Ok(Some(session)) => {
                 self.posting = self.desk.book.get(session).map(|open| (session, open.tenant.clone()));
-                self.take_part(at, sent, post, session, &mut part);
+                self.handle_part_events(at, sent, post, session, &mut part);
                 if !part.events.is_empty() || self.fanout.is_some() {
                     part.is_further = true;
-                    self.desk.ledger.wait_unfinished(post, Some(session), &mut part.stored);
+                    self.desk.ledger.await_partial_commit(post, Some(session), &mut part.stored);
                     return Some(part);
                 }
             }
-            Ok(None) => part.outcome.rejected.extend(part.events.drain(..).map(|(index, _)| (index, closed()))),
+            Ok(None) => {
+                part.outcome.rejected.extend(part.events.drain(..).map(|(index, _)| (index, session_closed_error())))
+            }
             Err(refusal) => {
                 sent.push_back((from, SessionMail::Posted { post: part.post, outcome: Err(refusal) }));
                 return None;
             }
         }
         // Even if the session has ended since the last iteration, the events accepted until then must be routed.
-        self.finish(sent, post, &mut part);
+        self.finish_post_part(sent, post, &mut part);
         sent.push_back((from, SessionMail::Posted { post: part.post, outcome: Ok(part.outcome) }));
         None
     }
 
     /// Handles a part's events, up to this iteration's work limit.
-    fn take_part(&mut self, at: Moment, sent: &mut Outbound, post: PostRef, of: SessionRef, part: &mut PostPart) {
+    fn handle_part_events(
+        &mut self,
+        at: Moment,
+        sent: &mut Outbound,
+        post: PostRef,
+        of: SessionRef,
+        part: &mut PostPart,
+    ) {
         let Some(session) = self.desk.book.get_mut(of) else { return };
         if !part.events.is_empty() {
             (session.last_client, session.last_traffic) = (at.now, at.now);
@@ -86,19 +95,19 @@ impl SessionOwner {
                 continue;
             }
             let Some((index, event)) = part.events.pop_front() else { break };
-            let (before, ending) = (self.desk.ledger.posted(), self.endings.len());
-            match self.take_event(at, sent, of, &tenant, &event) {
+            let (before, ending) = (self.desk.ledger.edit_count(), self.endings.len());
+            match self.handle_posted_event(at, sent, of, &tenant, &event) {
                 Err(fault) => part.outcome.rejected.push((index, fault)),
                 Ok(()) => {
                     part.outcome.accepted += 1;
                     // A repeated event, ack or subscription changes nothing, but the first may not be stored yet.
-                    let waits = self.desk.ledger.posted() > before
+                    let waits = self.desk.ledger.edit_count() > before
                         || event.receipt().is_duplicate()
                         || matches!(event.kind(), "event.acknowledged" | "subscription.requested")
                         || (event.kind() == "subscription.cancelled" && self.endings.len() == ending);
                     part.waits |= waits;
                     if let Some(begun) = self.endings.get_mut(ending) {
-                        begun.answer_to(post, index, Arc::clone(&event));
+                        begun.set_waiting_post(post, index, Arc::clone(&event));
                         part.endings += 1;
                     }
                     // A subscription request's failure is reported by an event, not in the response.
@@ -113,49 +122,54 @@ impl SessionOwner {
             }
             self.route_announcements(at, sent);
         }
-        self.desk.book.review(of);
+        self.desk.book.refresh_session(of);
     }
 
-    /// Routes a finished part's events to the other owners, and counts the `Stored` replies that the POST must await.
-    fn finish(&mut self, sent: &mut Outbound, post: PostRef, part: &mut PostPart) {
+    /// Routes a finished part's events to the other owners, and counts the `StoredEvent` replies that the POST must await.
+    fn finish_post_part(&mut self, sent: &mut Outbound, post: PostRef, part: &mut PostPart) {
         let Some((of, tenant)) = self.posting.take() else { return };
         let mut stores = part.endings + routing::route(&self.desk, sent, post, &tenant, &part.taken);
         if part.waits {
             let stored = std::mem::take(&mut part.stored);
-            self.desk.ledger.wait(LedgerEntry::Post { post, session: Some(of), stored, failed: Vec::new() });
+            self.desk.ledger.add_waiting_entry(LedgerEntry::Post {
+                post,
+                session: Some(of),
+                stored,
+                failed: Vec::new(),
+            });
             stores += 1;
         }
         part.outcome.stores = u32::try_from(stores).unwrap_or(u32::MAX);
     }
 
-    fn take_event(
+    fn handle_posted_event(
         &mut self,
         at: Moment,
         sent: &mut Outbound,
         of: SessionRef,
         tenant: &Option<Arc<str>>,
         event: &Arc<SessionEvent>,
-    ) -> Result<(), SessionFault> {
+    ) -> Result<(), SessionProtocolError> {
         let desk = &mut self.desk;
         if desk.book.get(of).is_none_or(OpenSession::has_ended) {
-            return Err(closed());
+            return Err(session_closed_error());
         }
         let named = event.member(EventMember::TenantId);
         if named.is_some() && named != tenant.as_deref() {
-            return Err(SessionFault::new(
+            return Err(SessionProtocolError::new(
                 ErrorCode::Unauthorized,
                 "tenant_id: the event names a different tenant from the one that its session belongs to",
             ));
         }
-        let action = ControlAction::of(event)?;
+        let action = ControlAction::from_event(event)?;
         if matches!(action, ControlAction::Close) {
             self.endings.push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Closed, Arc::clone(event)));
             return Ok(());
         }
         let origin = Origin { session: Some(of), tenant: tenant.clone(), is_logged: action.is_logged(event) };
         if routing::deliver(desk, at, event, &origin) == Err(NotStored) {
-            refuse(desk, at, of, event);
-            return Err(not_stored());
+            emit_event_rejected(desk, at, of, event);
+            return Err(not_stored_error());
         }
         self.apply_control(at, sent, of, event, action);
         Ok(())
@@ -175,7 +189,7 @@ impl SessionOwner {
             // Every producer posts `session.opened`, which must not change what other clients' streams receive.
             let is_used = desk.book.get(of).is_some_and(|session| session.is_version_in_use());
             if !(is_used && matches!(action, ControlAction::Open(_))) {
-                lives::set_version(desk, at, of, event.version());
+                lifecycle::set_version(desk, at, of, event.version());
             }
         }
         match action {
@@ -183,11 +197,15 @@ impl SessionOwner {
             | ControlAction::Heartbeat(None)
             | ControlAction::Close
             | ControlAction::Open(None) => {}
-            ControlAction::Heartbeat(Some(worker)) => workers::note_heartbeat(desk, at, of, &worker, false),
-            ControlAction::Acknowledge(about) => acks::acknowledge(desk, at, of, control::target(event, &about)),
-            ControlAction::Renew => acks::renew(desk, at, of, event),
-            ControlAction::Drain(worker) => workers::note_heartbeat(desk, at, of, &worker, true),
-            ControlAction::Reject(about, nack) => acks::reject(desk, at, of, control::target(event, &about), &nack),
+            ControlAction::Heartbeat(Some(worker)) => workers::handle_heartbeat(desk, at, of, &worker, false),
+            ControlAction::Acknowledge(about) => {
+                acks::acknowledge(desk, at, of, control::parse_ack_target(event, &about))
+            }
+            ControlAction::Renew => acks::renew_lease(desk, at, of, event),
+            ControlAction::Drain(worker) => workers::handle_heartbeat(desk, at, of, &worker, true),
+            ControlAction::Reject(about, nack) => {
+                acks::handle_nack(desk, at, of, control::parse_ack_target(event, &about), &nack)
+            }
             ControlAction::Subscribe => {
                 if let Some(replay) = subscriptions::subscribe(desk, at, of, event) {
                     self.replays.retain(|earlier| earlier.target() != replay.target());
@@ -195,25 +213,25 @@ impl SessionOwner {
                 }
             }
             ControlAction::Cancel(id) => {
-                if let Some(number) = id.and_then(|id| updates::cancel(desk, at, of, &id)) {
-                    let fault = SessionFault::new(ErrorCode::SessionClosed, "subscription cancelled");
+                if let Some(number) = id.and_then(|id| updates::cancel_request(desk, at, of, &id)) {
+                    let fault = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription cancelled");
                     self.endings.push_back(SessionEnding::of_subscriptions(desk, of, vec![number], &fault));
                 }
             }
             ControlAction::Capabilities => {
                 if let Some(session) = desk.book.get(of) {
-                    let payload = lives::capabilities(desk, session);
-                    routing::tell(desk, at, of, "capabilities.declared", Some(event), &payload);
+                    let payload = lifecycle::capabilities(desk, session);
+                    routing::queue_relay_event(desk, at, of, "capabilities.declared", Some(event), &payload);
                 }
             }
             ControlAction::Open(Some(heartbeat)) | ControlAction::Offer(heartbeat) => {
-                lives::set_heartbeat(desk, at, sent, of, heartbeat)
+                lifecycle::set_heartbeat(desk, at, sent, of, heartbeat)
             }
         }
     }
 
     /// Delivers events that were posted to another owner's session. Returns them if they need another iteration.
-    pub(super) fn take_routed(
+    pub(super) fn deliver_routed_events(
         &mut self,
         at: Moment,
         sent: &mut Outbound,
@@ -227,27 +245,27 @@ impl SessionOwner {
                 continue;
             }
             let Some((index, event)) = routed.events.pop_front() else { break };
-            let before = self.desk.ledger.posted();
+            let before = self.desk.ledger.edit_count();
             let outcome = if event.receipt().is_overflowing() {
-                admission::overflow(&mut self.desk, at, &event)
+                admission::dead_letter_full_subscriptions(&mut self.desk, at, &event)
             } else {
                 routing::deliver(&mut self.desk, at, &event, &origin)
             };
             if outcome == Err(NotStored) {
                 routed.failed.push(index);
-            } else if self.desk.ledger.posted() > before || event.receipt().is_duplicate() {
+            } else if self.desk.ledger.edit_count() > before || event.receipt().is_duplicate() {
                 routed.stored.push((index, event));
             }
         }
         if !routed.events.is_empty() || self.fanout.is_some() {
-            self.desk.ledger.wait_unfinished(routed.post, None, &mut routed.stored);
+            self.desk.ledger.await_partial_commit(routed.post, None, &mut routed.stored);
             return Some(routed);
         }
         let RoutedEvents { post, stored, failed, .. } = *routed;
         if stored.is_empty() {
-            self.desk.ledger.reply(sent, post, failed);
+            self.desk.ledger.send_stored_reply(sent, post, failed);
         } else {
-            self.desk.ledger.wait(LedgerEntry::Post { post, session: None, stored, failed });
+            self.desk.ledger.add_waiting_entry(LedgerEntry::Post { post, session: None, stored, failed });
         }
         None
     }
@@ -261,14 +279,14 @@ impl SessionOwner {
         origin: &Origin,
         may_batch: &mut bool,
     ) -> Option<usize> {
-        events.front().filter(|(_, event)| *may_batch && is_plain(event, origin))?;
+        events.front().filter(|(_, event)| *may_batch && is_batchable(event, origin))?;
         let batch = BatchFanout::plan(&mut self.desk, events, origin);
         *may_batch = batch.is_some();
         let mut batch = batch?;
         if let Some(of) = origin.session {
             self.renew_leases(at, of, events, &mut batch);
         }
-        let count = batch.events();
+        let count = batch.event_count();
         self.fanout = batch.advance(&mut self.desk, at);
         Some(count)
     }
@@ -281,9 +299,9 @@ impl SessionOwner {
         events: &VecDeque<(u32, Arc<SessionEvent>)>,
         batch: &mut BatchFanout,
     ) {
-        for (count, (_, event)) in (1..=batch.events()).zip(events) {
+        for (count, (_, event)) in (1..=batch.event_count()).zip(events) {
             if event.is_progress() {
-                acks::renew(&mut self.desk, at, of, event);
+                acks::renew_lease(&mut self.desk, at, of, event);
             }
             if self.desk.spent >= DELIVERIES_PER_PART {
                 return batch.truncate(count);
@@ -293,42 +311,46 @@ impl SessionOwner {
 }
 
 /// Emits `event.rejected` in a session, for an event that could not be stored.
-pub fn refuse(desk: &mut Desk, at: Moment, of: SessionRef, event: &SessionEvent) {
-    let payload = announce::refused(event.id(), &not_stored());
-    routing::tell(desk, at, of, "event.rejected", Some(event), &payload);
+pub fn emit_event_rejected(desk: &mut OwnerState, at: Moment, of: SessionRef, event: &SessionEvent) {
+    let payload = relay_events::event_rejected_payload(event.id(), &not_stored_error());
+    routing::queue_relay_event(desk, at, of, "event.rejected", Some(event), &payload);
 }
 
 /// Finds or opens a part's session. Returns `None` if the part needs no session or its session has ended.
-fn find(desk: &mut Desk, at: Moment, part: &PostPart) -> Result<Option<SessionRef>, PostRefusal> {
-    let refusal = |status, message: &'static str| Err(PostRefusal { status, message: message.into() });
+fn find_or_open_session(
+    desk: &mut OwnerState,
+    at: Moment,
+    part: &PostPart,
+) -> Result<Option<SessionRef>, PostRejection> {
+    let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
     let version = part.events.front().filter(|_| part.opens).map(|(_, event)| event.version());
     match desk.book.find(&part.session, at.now) {
-        SessionStanding::Open(session) => Ok(Some(session)),
+        SessionLookup::Open(session) => Ok(Some(session)),
         // The session ended after the first part, so the remaining events are rejected one by one.
         _ if part.is_further => Ok(None),
-        SessionStanding::Foreign => refusal(404, "session_id: no such session"),
-        SessionStanding::Ended(SessionEnd::Closed) => refusal(410, CLOSED_BY_CLIENT),
-        SessionStanding::Ended(SessionEnd::Left) => match opening(part) {
-            Some((wanted, heartbeat)) => lives::open_in(desk, at, &wanted, heartbeat, version).map(Some),
+        SessionLookup::Foreign => refusal(404, "session_id: no such session"),
+        SessionLookup::Ended(SessionEnd::Closed) => refusal(410, CLOSED_BY_CLIENT),
+        SessionLookup::Ended(SessionEnd::Left) => match session_to_open(part) {
+            Some((wanted, heartbeat)) => lifecycle::open_with_version(desk, at, &wanted, heartbeat, version).map(Some),
             None => refusal(
                 410,
                 "session_id: the session timed out; begin the body with a session.opened event to reopen it",
             ),
         },
-        SessionStanding::Unknown if part.events.is_empty() && &*part.session.name == LOCAL => Ok(None),
-        SessionStanding::Unknown => match opening(part) {
-            Some((wanted, heartbeat)) => lives::open_in(desk, at, &wanted, heartbeat, version).map(Some),
+        SessionLookup::Unknown if part.events.is_empty() && &*part.session.name == LOCAL => Ok(None),
+        SessionLookup::Unknown => match session_to_open(part) {
+            Some((wanted, heartbeat)) => lifecycle::open_with_version(desk, at, &wanted, heartbeat, version).map(Some),
             None => refusal(404, "session_id: no such session; begin the body with a session.opened event to open it"),
         },
     }
 }
 
 /// Returns the name and heartbeat interval of the session that a part may open.
-fn opening(part: &PostPart) -> Option<(SessionName, Option<Duration>)> {
+fn session_to_open(part: &PostPart) -> Option<(SessionName, Option<Duration>)> {
     let is_local = &*part.session.name == LOCAL;
     let opened = part.events.iter().find(|(_, event)| event.kind() == "session.opened").filter(|_| part.opens);
     let Some((_, opened)) = opened else { return is_local.then(|| (part.session.clone(), None)) };
-    let Ok(ControlAction::Open(heartbeat)) = ControlAction::of(opened) else { return None };
+    let Ok(ControlAction::Open(heartbeat)) = ControlAction::from_event(opened) else { return None };
     let named = opened.member(EventMember::TenantId);
     let tenant = match (&part.session.tenant, named) {
         (Some(tenant), Some(named)) if **tenant != *named => return None,
@@ -338,10 +360,10 @@ fn opening(part: &PostPart) -> Option<(SessionName, Option<Duration>)> {
     Some((SessionName { name: Arc::clone(&part.session.name), tenant }, heartbeat))
 }
 
-fn closed() -> SessionFault {
-    SessionFault::new(ErrorCode::SessionClosed, "the session is closed")
+fn session_closed_error() -> SessionProtocolError {
+    SessionProtocolError::new(ErrorCode::SessionClosed, "the session is closed")
 }
 
-fn not_stored() -> SessionFault {
-    SessionFault::new(ErrorCode::InternalError, NOT_STORED)
+fn not_stored_error() -> SessionProtocolError {
+    SessionProtocolError::new(ErrorCode::InternalError, NOT_STORED)
 }

@@ -14,19 +14,19 @@ use crate::protocol::owners::CoreMask;
 use crate::store::Edit;
 
 use super::attempts;
-use super::book::session::start_lease;
-use super::desk::Desk;
 use super::history::{self, LogRead, LoggedEvent};
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
 use super::matching::subject;
 use super::routing::{self, expires_at};
-use crate::protocol::moment::{Moment, milliseconds};
-use crate::sessions::announce;
+use super::session_table::session::start_lease;
+use super::state::OwnerState;
+use crate::protocol::moment::{Moment, unix_millis};
+use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
-use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::{Pending, PendingKey};
+use crate::sessions::relay_events;
 
 #[derive(Debug)]
 pub struct LogReplay {
@@ -89,19 +89,19 @@ impl LogReplay {
     }
 
     /// Records that the session's streams on `core` have emptied their write queues.
-    pub fn on_taken(&mut self, session: SessionRef, core: CoreId) {
+    pub fn on_streams_drained(&mut self, session: SessionRef, core: CoreId) {
         if self.session == session {
             self.undrained.remove(core);
         }
     }
 
     /// Lets the replay start if this is its subscription, which is now stored.
-    pub fn confirm(&mut self, session: SessionRef, subscription: u32) {
+    pub fn on_subscription_stored(&mut self, session: SessionRef, subscription: u32) {
         self.is_confirmed |= (self.session, self.subscription) == (session, subscription);
     }
 
     /// Replays at most one event.
-    pub fn go_on(&mut self, desk: &mut Desk, at: Moment) -> ReplayProgress {
+    pub fn advance(&mut self, desk: &mut OwnerState, at: Moment) -> ReplayProgress {
         let Some(session) = desk.book.get(self.session) else { return ReplayProgress::Over };
         let is_wanted = session.subscriptions.get(&self.subscription).is_some_and(|known| !known.is_over);
         if !is_wanted {
@@ -118,7 +118,7 @@ impl LogReplay {
         // Below the start of the log, the database may still have events that are pending.
         let (sequence, oldest) = (self.next, session.oldest());
         if !self.is_start_checked {
-            let Some(is_skipped) = history::is_skipped(desk, at, self.session, self.after) else {
+            let Some(is_skipped) = history::is_sequence_skipped(desk, at, self.session, self.after) else {
                 return ReplayProgress::Waits;
             };
             self.gap = is_skipped.then(|| history::next_sequence(desk, self.session, self.after) - 1);
@@ -130,10 +130,10 @@ impl LogReplay {
         }
         // If an ack could not be stored, its delivery returns and would collide with the replayed one.
         let key = PendingKey { sequence, subscription: self.subscription };
-        if desk.ledger.is_settling_delivery(self.session, key) {
+        if desk.ledger.is_delivery_ack_unstored(self.session, key) {
             return ReplayProgress::Waits;
         }
-        let posted = history::read(desk, at, self.session, sequence);
+        let posted = history::read_event(desk, at, self.session, sequence);
         let next = history::next_sequence(desk, self.session, sequence);
         let missing_from = match posted {
             LogRead::Loading => return ReplayProgress::Waits,
@@ -143,7 +143,7 @@ impl LogReplay {
                     return ReplayProgress::Waits;
                 }
                 if !logged.is_expired {
-                    self.send(desk, at, key, &logged);
+                    self.replay_event(desk, at, key, &logged);
                 }
                 sequence + 1
             }
@@ -156,7 +156,7 @@ impl LogReplay {
     }
 
     /// Delivers an event again if the subscription matches it. A delivery that is still pending keeps its attempts.
-    fn send(&mut self, desk: &mut Desk, at: Moment, key: PendingKey, logged: &LoggedEvent) {
+    fn replay_event(&mut self, desk: &mut OwnerState, at: Moment, key: PendingKey, logged: &LoggedEvent) {
         let (sequence, event) = (key.sequence, &logged.event);
         let Some(session) = desk.book.get_mut(self.session) else { return };
         let subscription = session.subscriptions.get_mut(&self.subscription);
@@ -168,39 +168,40 @@ impl LogReplay {
         self.replayed += 1;
         if session.deliveries.get(key).is_some() {
             if !is_queued {
-                attempts::send(desk, at, self.session, key, logged, None);
+                attempts::send_attempt(desk, at, self.session, key, logged, None);
             }
-            return desk.book.review(self.session);
+            return desk.book.refresh_session(self.session);
         }
         let mut attempt = None;
         if mode.is_tracked() {
             let pending = Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at(event, at), previous);
-            session.deliveries.track(key, pending.arrived_at(milliseconds(at.time)));
+            session.deliveries.track(key, pending.with_arrival_time(unix_millis(at.time)));
             if !is_queued {
                 attempt = start_lease(&mut session.deliveries, key, event, at).map(|(_, stamp)| stamp);
             }
             if let Some(pending) = session.deliveries.get(key) {
                 let track = Edit::Track(rows::pending(session.incarnation, key, pending, event));
-                desk.ledger.post(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
-                desk.ledger.post(track, Some(LedgerEntry::Tracked(self.session, key)));
+                desk.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
+                desk.ledger.add_edit(track, Some(LedgerEntry::Tracked(self.session, key)));
             }
         }
         let cursor = session.cursor(sequence);
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
         if !is_queued
-            && desk.book.show_attempt(self.session, event, false, &stamp, attempt) >= desk.shared.limits.page_bytes()
+            && desk.book.queue_live_attempt(self.session, event, false, &stamp, attempt)
+                >= desk.shared.limits.page_bytes()
             && let Some(session) = desk.book.get_mut(self.session)
         {
-            self.undrained = session.viewers.pace();
+            self.undrained = session.viewers.request_write_confirmation();
         }
-        desk.book.review(self.session);
+        desk.book.refresh_session(self.session);
     }
 
-    fn finish(&self, desk: &mut Desk, at: Moment) {
+    fn finish(&self, desk: &mut OwnerState, at: Moment) {
         let Some(session) = desk.book.get(self.session) else { return };
         let (from, to) = (session.cursor(self.after), session.cursor(self.last));
         let earliest = self.gap.map(|sequence| session.cursor(sequence));
-        let payload = announce::replayed_with_gap(&from, &to, self.replayed, earliest.as_deref());
-        routing::tell(desk, at, self.session, "event.replayed", Some(&self.cause), &payload);
+        let payload = relay_events::replayed_payload_with_gap(&from, &to, self.replayed, earliest.as_deref());
+        routing::queue_relay_event(desk, at, self.session, "event.replayed", Some(&self.cause), &payload);
     }
 }

@@ -11,7 +11,7 @@
 
 pub(super) mod admission;
 pub(super) mod fanout;
-pub(super) mod live;
+pub(super) mod live_streams;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +21,19 @@ use tracing::warn;
 use crate::base::time::Deadline;
 use crate::store::{DeadLetterRow, Edit};
 
-use super::book::held::LoggedDelivery;
-use super::desk::Desk;
 use super::ledger::LedgerEntry;
-use super::ledger::recent::Fingerprint;
+use super::ledger::dedup::Fingerprint;
 use super::ledger::rows;
-use super::matching::{Matched, Origin, SubscriptionRef, subject};
-use crate::protocol::moment::{Moment, milliseconds};
-use crate::sessions::announce::{self, DeadLetterNotice, Told};
-use crate::sessions::error::{ErrorCode, SessionFault};
+use super::matching::{MatchedSubscription, Origin, SubscriptionRef, subject};
+use super::session_table::held_events::LoggedDelivery;
+use super::state::OwnerState;
+use crate::protocol::moment::{Moment, unix_millis};
+pub use crate::sessions::compat::owner_routing::*;
+use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, PostRef, RoutedEvents, SessionMail, SessionName, SessionRef};
 use crate::sessions::pending::{Nack, Pending, PendingKey};
+use crate::sessions::relay_events::{self, DeadLetterNotice, QueuedRelayEvent};
 use crate::wire::json::value_at;
 
 /// This many bytes of an event cost as much as one delivery of a small event.
@@ -46,15 +47,15 @@ pub struct NotStored;
 ///
 /// # Errors
 /// The event must be stored and cannot be. No session has received it.
-pub fn deliver(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
+pub fn deliver(desk: &mut OwnerState, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
     let mut matched = desk.subscribers.matching(&desk.book, event, origin);
     let own = origin.session.filter(|_| origin.is_logged).and_then(|own| desk.book.get(own));
     let is_tracked = matched.iter().any(|matched| matched.mode.is_tracked());
     let is_stored = is_tracked || own.is_some_and(|own| own.replayable_since.is_some());
-    if is_stored && !desk.ledger.admits() {
+    if is_stored && !desk.ledger.can_accept_edits() {
         return Err(NotStored);
     }
-    if is_tracked && admission::admit(desk, at, event, origin.session, &mut matched) {
+    if is_tracked && admission::retain_accepting_subscriptions(desk, at, event, origin.session, &mut matched) {
         append_to_logs(desk, at, event, &Origin { is_logged: false, ..origin.clone() }, &matched);
     } else {
         append_to_logs(desk, at, event, origin, &matched);
@@ -65,16 +66,16 @@ pub fn deliver(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origi
 /// Delivers a dead letter again, even if its event has expired: to its own session, or with `is_afresh` to every
 /// matching tracked subscription of its tenant. Returns how many received it, or `None` if it cannot be stored.
 pub fn redrive(
-    desk: &mut Desk,
+    desk: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
     letter: &DeadLetterRow,
     is_afresh: bool,
 ) -> Option<usize> {
-    if !desk.ledger.admits() {
+    if !desk.ledger.can_accept_edits() {
         return None;
     }
-    let matched: Vec<Matched> = if is_afresh {
+    let matched: Vec<MatchedSubscription> = if is_afresh {
         let origin = Origin { session: None, tenant: letter.tenant.as_deref().map(Arc::from), is_logged: true };
         desk.subscribers
             .matching(&desk.book, event, &origin)
@@ -82,19 +83,23 @@ pub fn redrive(
             .filter(|matched| matched.mode.is_tracked())
             .collect()
     } else {
-        subscription_of(desk, letter, event).into_iter().collect()
+        find_redrive_subscription(desk, letter, event).into_iter().collect()
     };
-    admission::note_redriven(desk, at, event, &matched);
+    admission::record_redrive_fingerprints(desk, at, event, &matched);
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
-            append(desk, at, first.by.session, event, matched, None);
+            append_and_send(desk, at, first.by.session, event, matched, None);
         }
     }
     Some(matched.len())
 }
 
 /// Finds a dead letter's subscription, or else a matching tracked one with the same tenant and session name.
-fn subscription_of(desk: &Desk, letter: &DeadLetterRow, event: &SessionEvent) -> Option<Matched> {
+fn find_redrive_subscription(
+    desk: &OwnerState,
+    letter: &DeadLetterRow,
+    event: &SessionEvent,
+) -> Option<MatchedSubscription> {
     let name = SessionName { name: letter.session.as_str().into(), tenant: letter.tenant.as_deref().map(Arc::from) };
     let session = desk.book.find_exact(&name)?;
     let subscriptions = desk.book.get(session)?.subscriptions.iter();
@@ -102,29 +107,35 @@ fn subscription_of(desk: &Desk, letter: &DeadLetterRow, event: &SessionEvent) ->
     let matching =
         alive.filter(|(_, known)| *known.id == *letter.subscription_id || known.filter.matches(&subject(event)));
     let (&number, known) = matching.min_by_key(|(_, known)| *known.id != *letter.subscription_id)?;
-    Some(Matched { by: SubscriptionRef { session, number }, mode: known.mode })
+    Some(MatchedSubscription { by: SubscriptionRef { session, number }, mode: known.mode })
 }
 
-fn append_to_logs(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origin, matched: &[Matched]) {
+fn append_to_logs(
+    desk: &mut OwnerState,
+    at: Moment,
+    event: &SessionEvent,
+    origin: &Origin,
+    matched: &[MatchedSubscription],
+) {
     let own = origin.session.filter(|_| origin.is_logged);
     if let Some(own) = own.filter(|own| matched.iter().all(|matched| matched.by.session != *own)) {
-        append(desk, at, own, event, &[], expires_at(event, at));
+        append_and_send(desk, at, own, event, &[], expires_at(event, at));
     }
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
-            append(desk, at, first.by.session, event, matched, expires_at(event, at));
+            append_and_send(desk, at, first.by.session, event, matched, expires_at(event, at));
         }
     }
 }
 
 /// Appends an event to a session's log, tracks it for the matched subscriptions, and sends it to the live streams as
 /// soon as it may be.
-fn append(
-    desk: &mut Desk,
+fn append_and_send(
+    desk: &mut OwnerState,
     at: Moment,
     to: SessionRef,
     event: &SessionEvent,
-    matched: &[Matched],
+    matched: &[MatchedSubscription],
     expires_at: Option<Deadline>,
 ) {
     desk.spent += (1 + matched.len()) * cost(event);
@@ -135,7 +146,7 @@ fn append(
     let mode = matched.iter().map(|matched| matched.mode).max().unwrap_or_default();
     let Some(session) = desk.book.get(to) else { return };
     // No producer retries the relay's own notices, so they cannot arrive twice if their commit fails.
-    let is_notice = || event.kind() == "event.dead_lettered" && event.source() == announce::SOURCE;
+    let is_notice = || event.kind() == "event.dead_lettered" && event.source() == relay_events::SOURCE;
     let awaits_commit = mode.is_tracked() && !is_notice();
     let (deliveries, is_held) = (&session.deliveries, awaits_commit || !session.held.is_empty());
     let mut tracked = matched.iter().filter(|matched| matched.mode.is_tracked());
@@ -154,76 +165,83 @@ fn append(
         session.deliveries.await_commit(sequence);
     }
     if mode.is_tracked() || session.replayable_since.is_some() {
-        desk.ledger.post(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
+        desk.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
     }
-    if let Some(row) = rows::reserve(session) {
-        desk.ledger.keep(Edit::SaveSession(row));
+    if let Some(row) = rows::reserve_sequences(session) {
+        desk.ledger.add_retried_edit(Edit::SaveSession(row));
     }
     trim_history(desk, at, to);
-    let is_id_limit_reached =
-        mode.is_tracked() && desk.book.get(to).is_some_and(|session| session.deliveries.has_enough_of(event.id()));
+    let is_id_limit_reached = mode.is_tracked()
+        && desk.book.get(to).is_some_and(|session| session.deliveries.is_event_id_at_limit(event.id()));
     for matched in matched {
-        track(desk, at, matched, event, sequence, expires_at, is_id_limit_reached);
+        track_delivery(desk, at, matched, event, sequence, expires_at, is_id_limit_reached);
     }
     // An expired event is logged only so that it can become a dead letter.
     if !is_expired && !is_queued {
         let subscriptions = matched.iter().filter(|one| one.mode.is_tracked()).map(|one| one.by.number).collect();
         let delivery = LoggedDelivery { sequence, mode, subscriptions, is_attempt_stored: has_live, attempt: None };
-        if is_held { desk.book.hold(to, event, delivery) } else { live::send(desk, at, to, event, &delivery) }
+        if is_held {
+            desk.book.hold_event(to, event, delivery)
+        } else {
+            live_streams::send(desk, at, to, event, &delivery)
+        }
     }
-    desk.book.review(to);
+    desk.book.refresh_session(to);
 }
 
 /// Drops the part of a replayable log that has left the replay window, on disk and in memory.
-pub(crate) fn trim_history(desk: &mut Desk, at: Moment, of: SessionRef) {
+pub(crate) fn trim_history(desk: &mut OwnerState, at: Moment, of: SessionRef) {
     let Some(session) = desk.book.get_mut(of).filter(|session| !session.has_ended()) else { return };
     let Some(edits) = rows::trim(session, at.now) else { return };
-    edits.into_iter().for_each(|edit| desk.ledger.keep(edit));
+    edits.into_iter().for_each(|edit| desk.ledger.add_retried_edit(edit));
     let since = session.replayable_since.unwrap_or(0);
     desk.book.trim_log(of, since);
 }
 
 /// Records that a subscription gets an event, and adds a pending delivery if it is tracked.
-fn track(
-    desk: &mut Desk,
+fn track_delivery(
+    desk: &mut OwnerState,
     at: Moment,
-    to: &Matched,
+    to: &MatchedSubscription,
     event: &SessionEvent,
     sequence: u64,
     expires_at: Option<Deadline>,
     is_id_limit_reached: bool,
 ) {
     let SubscriptionRef { session: of, number } = to.by;
-    let is_full = to.mode.is_tracked() && (is_id_limit_reached || !admission::has_room(desk, to.by, 1));
+    let is_full = to.mode.is_tracked() && (is_id_limit_reached || !admission::has_pending_capacity(desk, to.by, 1));
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&number) else { return };
     let previous = std::mem::replace(&mut subscription.last_sequence, sequence);
     if !to.mode.is_tracked() {
         return;
     }
-    event.note_subscriber();
+    event.mark_subscriber_matched();
     let key = PendingKey { sequence, subscription: number };
-    let now_ms = milliseconds(at.time);
+    let now_ms = unix_millis(at.time);
     let mut pending =
-        Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at, previous).arrived_at(now_ms);
-    // `admission::admit` has already checked posted events. Only redrives and the relay's own events can find the
+        Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at, previous).with_arrival_time(now_ms);
+    // `admission::retain_accepting_subscriptions` has already checked posted events. Only redrives and the relay's own events can find the
     // subscription full here, and they have no producer that could retry.
     if is_full {
-        let error = String::from_utf8(admission::too_many_pending().to_json()).unwrap_or_default().into();
-        pending = pending.given_up(Nack { error, retryable: false }, at.now);
+        let error = String::from_utf8(admission::too_many_pending_error().to_json()).unwrap_or_default().into();
+        pending = pending.with_failure(Nack { error, retryable: false }, at.now);
     }
     let mut row = rows::pending(session.incarnation, key, &pending, event);
     // The first attempt will begin right after the commit. Recording it now saves a second write.
-    if session.viewers.has_live() && !pending.is_over(at.now) && session.deliveries.queues().options(number).is_none() {
+    if session.viewers.has_live()
+        && !pending.is_expired_or_exhausted(at.now)
+        && session.deliveries.queues().options(number).is_none()
+    {
         (row.attempts, row.last_attempt_at_ms) = (1, Some(now_ms));
     }
     session.deliveries.track(key, pending);
-    desk.ledger.post(Edit::Track(row), Some(LedgerEntry::Tracked(of, key)));
+    desk.ledger.add_edit(Edit::Track(row), Some(LedgerEntry::Tracked(of, key)));
 }
 
 /// Stores a dead letter and emits `event.dead_lettered`. The caller has removed the pending delivery.
 pub fn dead_letter(
-    desk: &mut Desk,
+    desk: &mut OwnerState,
     at: Moment,
     of: SessionRef,
     key: PendingKey,
@@ -243,7 +261,7 @@ pub fn dead_letter(
         error: fault,
         original: posted,
     };
-    let payload = notice.payload_at(Some(key.sequence).filter(|sequence| *sequence > 0));
+    let payload = notice.payload_with_sequence(Some(key.sequence).filter(|sequence| *sequence > 0));
     if let Some(count) = desk.shared.dead_letter_log.record(at.now) {
         let (name, event, attempts) = (&session.name, pending.event_id(), pending.attempts());
         let error = std::str::from_utf8(fault).ok().and_then(|error| value_at(error, 0)?.member("message")?.string());
@@ -257,7 +275,7 @@ pub fn dead_letter(
     let kind = value_at(posted, 0).and_then(|event| event.member("type")?.string());
     if kind.as_deref() != Some("event.dead_lettered") {
         let event = desk.announcer.event("event.dead_lettered", &session.name, None, &payload, at.time);
-        desk.announcer.say(of, Arc::new(event), true);
+        desk.announcer.enqueue(of, Arc::new(event), true);
     }
     let row = DeadLetterRow {
         id: desk.announcer.id("dl", at.time),
@@ -266,32 +284,39 @@ pub fn dead_letter(
         incarnation: session.incarnation,
         subscription_id: id.to_owned(),
         event_id: pending.event_id().to_owned(),
-        created_at_ms: milliseconds(at.time),
+        created_at_ms: unix_millis(at.time),
         payload: payload.into(),
     };
     desk.metrics.session_dead_letters.increment();
     // Posting the event again is a way to retry it, so that must not count as a duplicate.
-    let fingerprint = Fingerprint::of(posted).within(session.incarnation, key.subscription);
-    desk.ledger.forget_event(session.incarnation, fingerprint, at, &desk.shared);
+    let fingerprint = Fingerprint::from_event(posted).for_subscription(session.incarnation, key.subscription);
+    desk.ledger.remove_fingerprint(session.incarnation, fingerprint, at, &desk.shared);
     if key.sequence == 0 {
         // The event was never pending, so its producer waits for this row.
-        return desk.ledger.post(Edit::SaveDeadLetter(row), None);
+        return desk.ledger.add_edit(Edit::SaveDeadLetter(row), None);
     }
-    desk.ledger.keep(Edit::SaveDeadLetter(row));
-    rows::settled(session, key).for_each(|edit| desk.ledger.keep(edit));
+    desk.ledger.add_retried_edit(Edit::SaveDeadLetter(row));
+    rows::delete_pending_edits(session, key).for_each(|edit| desk.ledger.add_retried_edit(edit));
 }
 
 /// Queues an event from the relay for a session, as a reply to `cause` if one is given.
-pub fn tell(desk: &mut Desk, at: Moment, to: SessionRef, kind: &str, cause: Option<&SessionEvent>, payload: &[u8]) {
+pub fn queue_relay_event(
+    desk: &mut OwnerState,
+    at: Moment,
+    to: SessionRef,
+    kind: &str,
+    cause: Option<&SessionEvent>,
+    payload: &[u8],
+) {
     let Some(session) = desk.book.get(to) else { return };
     let event = desk.announcer.event(kind, &session.name, cause, payload, at.time);
-    desk.announcer.say(to, Arc::new(event), true);
+    desk.announcer.enqueue(to, Arc::new(event), true);
 }
 
-/// Routes the relay's own queued events. Returns how many `Stored` replies other cores will send.
-pub fn spread_told(desk: &mut Desk, at: Moment, sent: &mut Outbound) -> usize {
+/// Routes the relay's own queued events. Returns how many `StoredEvent` replies other cores will send.
+pub fn route_relay_events(desk: &mut OwnerState, at: Moment, sent: &mut Outbound) -> usize {
     let mut asked = 0;
-    while let Some(Told { session, event, is_logged }) = desk.announcer.next_told() {
+    while let Some(QueuedRelayEvent { session, event, is_logged }) = desk.announcer.dequeue() {
         let Some(tenant) = desk.book.get(session).map(|session| session.tenant.clone()) else { continue };
         let origin = Origin { session: Some(session), tenant, is_logged };
         let matched = desk.subscribers.matching(&desk.book, &event, &origin);
@@ -303,7 +328,7 @@ pub fn spread_told(desk: &mut Desk, at: Moment, sent: &mut Outbound) -> usize {
 
 /// Sends events to every other core that has subscriptions. Returns the number of those cores.
 pub fn route(
-    desk: &Desk,
+    desk: &OwnerState,
     sent: &mut Outbound,
     post: PostRef,
     tenant: &Option<Arc<str>>,
@@ -322,24 +347,24 @@ pub fn route(
 
 /// Returns the error in the dead letter of an expired event.
 #[must_use]
-pub fn expired() -> SessionFault {
-    SessionFault::new(ErrorCode::SessionError, "expired")
+pub fn event_expired_error() -> SessionProtocolError {
+    SessionProtocolError::new(ErrorCode::SessionError, "expired")
 }
 
 /// Converts an event's `expires_at` to the monotonic clock.
 pub fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
-    let left = event.expires_at()?.saturating_sub_unsigned(milliseconds(at.time));
+    let left = event.expires_at()?.saturating_sub_unsigned(unix_millis(at.time));
     Some(at.now.after(Duration::from_millis(u64::try_from(left).unwrap_or(0))))
 }
 
 /// Returns the cost of copying `bytes`, measured in deliveries of small events.
 #[must_use]
-pub const fn cost_of(bytes: usize) -> usize {
+pub const fn copy_cost(bytes: usize) -> usize {
     1 + bytes / BYTES_PER_DELIVERY
 }
 
 /// Returns the cost of delivering an event, measured in deliveries of small events.
 #[must_use]
 pub fn cost(event: &SessionEvent) -> usize {
-    cost_of(event.json().len())
+    copy_cost(event.json().len())
 }

@@ -10,40 +10,40 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::attempts::workers;
-use super::book::SessionEnd;
-use super::book::session::{Dormancy, Fetched};
-use super::desk::Desk;
-use super::lives::{self, SessionEnding};
+use super::lifecycle::{self, SessionEnding};
 use super::matching::SubscriptionRef;
+use super::session_table::SessionEnd;
+use super::session_table::session::{Dormancy, FetchedEvents};
+use super::state::OwnerState;
 use super::{SessionOwner, routing};
-use crate::protocol::moment::{Moment, milliseconds};
-use crate::sessions::announce;
-use crate::sessions::error::{ErrorCode, SessionFault};
+use crate::protocol::moment::{Moment, unix_millis};
+use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::mail::{Outbound, SessionRef, StreamOrder};
 use crate::sessions::pending::fleet::Departure;
+use crate::sessions::relay_events;
 
-fn make_dormant(desk: &mut Desk, at: Moment, of: SessionRef) {
-    let streams = desk.book.get(of).map(|session| session.viewers.all()).unwrap_or_default();
+fn make_dormant(desk: &mut OwnerState, at: Moment, of: SessionRef) {
+    let streams = desk.book.get(of).map(|session| session.viewers.sorted_by_worker()).unwrap_or_default();
     for (stream, _) in streams {
-        desk.book.order_stream(of, stream, StreamOrder::End);
-        workers::leave(desk, at, of, stream, Departure::Orderly, Duration::ZERO);
+        desk.book.queue_stream_instruction(of, stream, StreamOrder::End);
+        workers::detach_stream(desk, at, of, stream, Departure::Orderly, Duration::ZERO);
     }
     let Some(session) = desk.book.get_mut(of) else { return };
     session.missed = Vec::new();
     if !session.fetched.is_coming {
-        session.fetched = Fetched::default();
+        session.fetched = FetchedEvents::default();
     }
     let dormancy = Dormancy {
-        since_ms: milliseconds(at.time).saturating_sub(at.now.0.saturating_sub(session.last_client.0)),
+        since_ms: unix_millis(at.time).saturating_sub(at.now.0.saturating_sub(session.last_client.0)),
         expires_at: session.last_client.after(desk.shared.limits.subscription_expiry),
     };
     let untracked = session.subscriptions.iter().filter(|(_, one)| !one.mode.is_tracked());
     for number in untracked.map(|(number, _)| *number).collect::<Vec<_>>() {
-        desk.subscribers.leave(&desk.book, SubscriptionRef { session: of, number });
-        lives::drop_subscription(desk, of, number);
+        desk.subscribers.remove(&desk.book, SubscriptionRef { session: of, number });
+        lifecycle::drop_subscription(desk, of, number);
     }
     desk.book.make_dormant(of, dormancy);
-    lives::save(desk, of);
+    lifecycle::save_session(desk, of);
 }
 
 impl SessionOwner {
@@ -51,25 +51,29 @@ impl SessionOwner {
     pub(super) fn check_timeouts(&mut self, at: Moment, sent: &mut Outbound, of: SessionRef) {
         let Some(session) = self.desk.book.get(of) else { return };
         if session.expires_at().is_some_and(|deadline| deadline.is_due(at.now)) {
-            return self.expire(at, of, "no client connected within AEP_SUBSCRIPTION_EXPIRY");
+            return self.expire_session(at, of, "no client connected within AEP_SUBSCRIPTION_EXPIRY");
         }
         let is_tracked = session.subscriptions.values().any(|one| one.mode.is_tracked() && !one.is_over);
-        let Some(last) = lives::last_if_left(&mut self.desk, at, of).map(Arc::new) else { return };
+        let Some(last) = lifecycle::final_event_if_timed_out(&mut self.desk, at, of).map(Arc::new) else { return };
         if !is_tracked || self.desk.shared.limits.subscription_expiry.is_zero() {
             return self.endings.push_back(SessionEnding::of_session(&mut self.desk, at, of, SessionEnd::Left, last));
         }
-        self.desk.announcer.say(of, last, true);
+        self.desk.announcer.enqueue(of, last, true);
         self.route_announcements(at, sent);
         self.stalled.remove(&of);
         make_dormant(&mut self.desk, at, of);
-        while let Some(oldest) = self.desk.book.excess_dormant() {
-            self.expire(at, oldest, "timed-out sessions hold more subscriptions than AEP_SESSION_MAX_DORMANT allows");
+        while let Some(oldest) = self.desk.book.oldest_dormant_over_limit() {
+            self.expire_session(
+                at,
+                oldest,
+                "timed-out sessions hold more subscriptions than AEP_SESSION_MAX_DORMANT allows",
+            );
         }
     }
 
     /// Ends a session permanently, with a warning and a `subscription.expired` for each subscription. Its pending
     /// deliveries become dead letters.
-    pub(crate) fn expire(&mut self, at: Moment, of: SessionRef, why: &str) {
+    pub(crate) fn expire_session(&mut self, at: Moment, of: SessionRef, why: &str) {
         let desk = &mut self.desk;
         let Some(session) = desk.book.get(of) else { return };
         let name = Arc::clone(&session.name);
@@ -80,15 +84,15 @@ impl SessionOwner {
                 "subscription {id} of session {name:?} expired: {why}; {pending} pending deliveries become dead letters"
             );
             desk.metrics.session_subscriptions_expired.increment();
-            notices.push(announce::expired(id));
+            notices.push(relay_events::subscription_expired_payload(id));
         }
         for payload in notices {
-            routing::tell(desk, at, of, "subscription.expired", None, &payload);
+            routing::queue_relay_event(desk, at, of, "subscription.expired", None, &payload);
         }
-        let fault = SessionFault::new(ErrorCode::SessionError, "subscription expired");
+        let fault = SessionProtocolError::new(ErrorCode::SessionError, "subscription expired");
         let last =
-            desk.announcer.event("session.closed", &name, None, &announce::session_error(&name, &fault), at.time);
+            desk.announcer.event("session.closed", &name, None, &relay_events::session_error(&name, &fault), at.time);
         self.endings
-            .push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Left, Arc::new(last)).because(&fault));
+            .push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Left, Arc::new(last)).with_error(&fault));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::lease::AnswerTarget;
+use super::lease::AckTarget;
 use super::workers::{COUNTED_FAILURES_MAX, EXIT_TIME, QueueWorker, WorkerHealth, WorkerId};
 use super::{AT_ONCE, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease};
 use crate::base::time::{Deadline, Now};
@@ -43,12 +43,12 @@ pub(super) struct WorkerFleet {
 
 impl WorkerFleet {
     /// Iterates over the disconnected workers whose reconnect time has not ended.
-    pub(super) fn expected_back(&self) -> impl Iterator<Item = WorkerId> + Clone {
+    pub(super) fn workers_awaiting_reconnect(&self) -> impl Iterator<Item = WorkerId> + Clone {
         self.removals.iter().filter(|(_, (_, grace))| grace.is_some()).map(|(id, _)| *id)
     }
 }
 
-fn note_failure(worker: &mut QueueWorker, task: u32, now: Now) {
+fn record_failure(worker: &mut QueueWorker, task: u32, now: Now) {
     worker.failed_tasks.extend((!worker.failed_tasks.contains(&task)).then_some(task));
     worker.failed_tasks.truncate(COUNTED_FAILURES_MAX);
     worker.failed_at = Some(now);
@@ -56,31 +56,31 @@ fn note_failure(worker: &mut QueueWorker, task: u32, now: Now) {
 
 impl Deliveries {
     /// Returns a worker's leases with their send order, oldest first.
-    pub(super) fn held_by(&self, worker: WorkerId) -> Vec<(u64, PendingKey)> {
+    pub(super) fn leases_held_by(&self, worker: WorkerId) -> Vec<(u64, PendingKey)> {
         self.fleet.workers.get(&worker).into_iter().flat_map(|worker| &worker.leases).copied().collect()
     }
 
-    pub(super) fn is_kept(&self, key: PendingKey) -> bool {
+    pub(super) fn is_lease_kept_after_reconnect(&self, key: PendingKey) -> bool {
         self.get(key).is_some_and(|entry| entry.lease == QueueLease::Kept)
     }
 
-    pub(crate) fn has_record(&self, worker: WorkerId) -> bool {
+    pub(crate) fn has_worker_record(&self, worker: WorkerId) -> bool {
         self.fleet.workers.contains_key(&worker)
     }
 
-    pub(crate) fn next_removal(&self) -> Option<(Deadline, WorkerId)> {
+    pub(crate) fn next_worker_removal(&self) -> Option<(Deadline, WorkerId)> {
         self.fleet.removals.first_key_value()?;
         let is_idle = |id| self.fleet.workers.get(id).is_none_or(|worker| worker.leases.is_empty());
         let running = self.fleet.removals.iter().filter(|(id, (_, grace))| grace.is_some() || is_idle(*id));
         running.map(|(id, (at, _))| (*at, *id)).min()
     }
 
-    pub(crate) fn postpone_removal(&mut self, worker: WorkerId, now: Now) {
+    pub(crate) fn postpone_worker_removal(&mut self, worker: WorkerId, now: Now) {
         self.fleet.removals.insert(worker, (now.after(SILENCE_MAX), None));
     }
 
     /// Records that a worker has posted something.
-    pub(crate) fn note_life(&mut self, id: WorkerId, now: Now) {
+    pub(crate) fn record_worker_activity(&mut self, id: WorkerId, now: Now) {
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
         match self.fleet.removals.get_mut(&id) {
             Some((at, Some(grace))) => *at = now.after(*grace),
@@ -92,9 +92,9 @@ impl Deliveries {
     }
 
     /// Records a worker's ack or nack. Only a retryable nack is a failure: any other blames the task.
-    pub(crate) fn note_outcome(&mut self, answered: &Pending, has_failed: bool, now: Now) {
+    pub(crate) fn record_attempt_outcome(&mut self, answered: &Pending, has_failed: bool, now: Now) {
         let Some(id) = answered.worker else { return };
-        self.note_life(id, now);
+        self.record_worker_activity(id, now);
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
         let is_second_answer = worker.probation_ends.is_some_and(|end| end != AT_ONCE);
         self.fleet.is_prefetch_doubted &= !is_second_answer;
@@ -105,7 +105,7 @@ impl Deliveries {
             if answered.lease == QueueLease::Kept {
                 worker.crashes = 0;
             }
-            return note_failure(worker, answered.content, now);
+            return record_failure(worker, answered.content, now);
         }
         worker.failed_tasks.clear();
         if std::mem::take(&mut worker.crashes) > 0 {
@@ -115,35 +115,35 @@ impl Deliveries {
 
     /// Records life for a worker that answers too late. Another worker may have the task by now, so the answer must
     /// name the missed attempt, or be one that no attempt was waiting for (`is_unexpected`).
-    pub(crate) fn note_late_answer(&mut self, target: AnswerTarget<'_>, is_unexpected: bool, now: Now) {
+    pub(crate) fn record_late_response(&mut self, target: AckTarget<'_>, is_unexpected: bool, now: Now) {
         let is_named = |(id, attempt): &(Box<str>, u32)| {
             **id == *target.event_id && (is_unexpected || target.attempt == Some(*attempt))
         };
         let is_late = |worker: &QueueWorker| worker.missed.as_ref().is_some_and(is_named);
         while let Some(&id) = self.fleet.removals.keys().find(|id| self.fleet.workers.get(id).is_some_and(is_late)) {
-            self.note_life(id, now);
+            self.record_worker_activity(id, now);
         }
     }
 
     /// Counts a due delivery against its worker, if the worker let the lease run out.
-    pub(crate) fn note_overdue(&mut self, key: PendingKey, now: Now) {
+    pub(crate) fn record_lease_timeout(&mut self, key: PendingKey, now: Now) {
         let is_overdue =
             |one: &&Pending| one.lease == QueueLease::Held && one.fails_at.is_due(now) && !one.is_interrupted;
         let entry = self.subscriptions.get(&key.subscription).and_then(|entries| entries.get(key.sequence));
         let Some(entry @ &Pending { worker: Some(id), .. }) = entry.filter(is_overdue) else { return };
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
-        note_failure(worker, entry.content, now);
+        record_failure(worker, entry.content, now);
         worker.has_rejected = false;
         if worker.last_active.is_none_or(|last| last.after(entry.policy().ack_timeout()) <= entry.fails_at) {
             let (first, _) = worker.missed.get_or_insert_with(|| (entry.event_id.clone(), entry.attempts()));
             worker.has_missed_several |= *first != entry.event_id;
             self.fleet.removals.entry(id).or_insert((now.after(SILENCE_MAX), None));
-            self.change(key, |entry| entry.is_suspect = true);
+            self.update_entry(key, |entry| entry.is_suspect = true);
         }
     }
 
     /// Records that a worker drains, or that its stream has ended.
-    pub(crate) fn note_departure(&mut self, id: WorkerId, why: Departure, now: Now) {
+    pub(crate) fn record_worker_departure(&mut self, id: WorkerId, why: Departure, now: Now) {
         let Some(worker) = self.fleet.workers.get(&id) else { return };
         if why == Departure::Failure && !(worker.leases.is_empty() && worker.failed_tasks.is_empty()) {
             self.fleet.crashes = worker.crashes.saturating_add(1);
@@ -157,12 +157,12 @@ impl Deliveries {
     }
 
     /// Keeps a disconnected worker's leases for `grace`. Without one, they stay until they run out, and use no attempt.
-    pub(crate) fn await_return(&mut self, worker: WorkerId, grace: Option<Duration>, now: Now) {
+    pub(crate) fn keep_leases_for_reconnect(&mut self, worker: WorkerId, grace: Option<Duration>, now: Now) {
         self.fleet.removals.insert(worker, (grace.map_or(AT_ONCE, |grace| now.after(grace)), grace));
         // A crash loop must not extend kept leases forever. Those behind a held one may be waiting in a live worker.
-        let leases = self.held_by(worker).into_iter().map(|(_, key)| key);
-        for key in leases.skip_while(|key| self.is_kept(*key)).collect::<Vec<_>>() {
-            self.change(key, |entry| match grace {
+        let leases = self.leases_held_by(worker).into_iter().map(|(_, key)| key);
+        for key in leases.skip_while(|key| self.is_lease_kept_after_reconnect(*key)).collect::<Vec<_>>() {
+            self.update_entry(key, |entry| match grace {
                 _ if entry.lease == QueueLease::Unconfirmed => {}
                 None => entry.is_interrupted = true,
                 // The worker may be unable to post until it is back, and then needs time to report progress.
@@ -175,11 +175,11 @@ impl Deliveries {
 
     /// Handles a worker's new stream. `resumed` has the sorted sequences that it still holds, if it is the same
     /// process. Returns the deliveries that it never received.
-    pub(crate) fn note_attach(&mut self, id: WorkerId, resumed: Option<&[u64]>, now: Now) -> Vec<PendingKey> {
+    pub(crate) fn handle_worker_attach(&mut self, id: WorkerId, resumed: Option<&[u64]>, now: Now) -> Vec<PendingKey> {
         self.fleet.removals.remove(&id);
-        let leases = self.held_by(id);
+        let leases = self.leases_held_by(id);
         // Each crash in a loop needs a new task, so a lease that was kept before is no sign of one.
-        let was_busy = leases.iter().any(|(_, key)| !self.is_kept(*key));
+        let was_busy = leases.iter().any(|(_, key)| !self.is_lease_kept_after_reconnect(*key));
         let Some(worker) = self.fleet.workers.get_mut(&id) else {
             if let (crashes @ 1.., None) = (self.fleet.crashes, resumed) {
                 self.fleet.workers.insert(id, QueueWorker { crashes, failed_at: Some(now), ..QueueWorker::default() });
@@ -194,8 +194,8 @@ impl Deliveries {
         let mut lost = Vec::new();
         for (_, key) in leases {
             let expects_resume = self.queues.options(key.subscription).is_some_and(|queue| queue.is_named);
-            self.change(key, |entry| match resumed.map(|held| held.binary_search(&key.sequence).is_ok()) {
-                Some(true) => entry.confirm(),
+            self.update_entry(key, |entry| match resumed.map(|held| held.binary_search(&key.sequence).is_ok()) {
+                Some(true) => entry.confirm_receipt(),
                 Some(false) if entry.lease == QueueLease::Held => lost.push(key),
                 Some(false) => {}
                 None if entry.is_interrupted => {}
@@ -213,11 +213,11 @@ impl Deliveries {
     }
 
     /// Makes a leased delivery ready for any worker at once. If it may have started, that uses its attempt.
-    pub(crate) fn take_back(&mut self, key: PendingKey, why: Departure, now: Now) {
+    pub(crate) fn revoke_lease(&mut self, key: PendingKey, why: Departure, now: Now) {
         self.extend_timeout(key);
         // The new order shows which tasks are sent while this one waits.
-        let order = self.progress.next_order();
-        self.change(key, |entry| {
+        let order = self.progress.next_send_order();
+        self.update_entry(key, |entry| {
             let may_have_started = why == Departure::Failure || (why == Departure::Declared && entry.is_started);
             if may_have_started || entry.lease == QueueLease::Unconfirmed || !entry.is_in_flight(now) {
                 entry.fail(Nack { error: WORKER_FAILED.into(), retryable: true }, now);
@@ -225,7 +225,7 @@ impl Deliveries {
             } else {
                 (entry.lease, entry.is_interrupted) = (QueueLease::Ended, true);
             }
-            if !entry.is_last() {
+            if !entry.is_last_attempt() {
                 (entry.fails_at, entry.order) = (NEVER, order);
             }
         });

@@ -21,7 +21,7 @@ pub(crate) struct LeaseTerms<'a> {
 
 /// The delivery that an ack or nack names.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AnswerTarget<'a> {
+pub(crate) struct AckTarget<'a> {
     pub(crate) event_id: &'a str,
     /// Tells apart events that share an id.
     pub(crate) sequence: Option<u64>,
@@ -41,7 +41,7 @@ pub(crate) struct ProgressReport<'a> {
 
 impl ProgressReport<'_> {
     /// Returns whether this report can come from the worker that holds the current attempt.
-    fn is_from_holder(&self, entry: &Pending) -> bool {
+    fn is_from_lease_holder(&self, entry: &Pending) -> bool {
         // A worker that got a task again after a reconnect may still be running the earlier attempt.
         let may_be_resent = entry.is_suspect && self.worker.is_some();
         self.attempt.is_none_or(|attempt| may_be_resent || attempt >= entry.attempts())
@@ -65,7 +65,7 @@ fn task_hash(task_id: &str) -> u32 {
 
 impl Pending {
     /// Marks the last attempt as interrupted by a restart. The delivery waits for a stream and uses no attempt.
-    pub(crate) const fn interrupted(mut self) -> Self {
+    pub(crate) const fn interrupted_by_restart(mut self) -> Self {
         if self.attempts > 0 {
             (self.is_interrupted, self.fails_at) = (true, NEVER);
         }
@@ -76,7 +76,7 @@ impl Pending {
         self.is_suspect
     }
 
-    pub(crate) const fn task(&self) -> u32 {
+    pub(crate) const fn task_id_hash(&self) -> u32 {
         self.task
     }
 
@@ -87,16 +87,22 @@ impl Pending {
 
 impl Deliveries {
     /// Begins or repeats an attempt like [`Self::begin_attempt`], with the ack timeout that applies now.
-    pub(crate) fn lease(&mut self, key: PendingKey, terms: LeaseTerms<'_>, now: Now, wall_ms: u64) -> Option<Attempt> {
+    pub(crate) fn begin_leased_attempt(
+        &mut self,
+        key: PendingKey,
+        terms: LeaseTerms<'_>,
+        now: Now,
+        wall_ms: u64,
+    ) -> Option<Attempt> {
         let timeout = terms.ack_timeout_ms.or(self.queues.ack_timeout_ms(key.subscription));
         let timeout = timeout.unwrap_or(RetryPolicy::default().ack_timeout_ms);
         let content = crc32fast::hash(terms.json.as_bytes()).max(1);
-        self.describe(key, timeout, content, terms.task_id.map_or(0, task_hash));
+        self.set_lease_properties(key, timeout, content, terms.task_id.map_or(0, task_hash));
         self.begin_attempt(key, now, wall_ms)
     }
 
     /// Sets the properties of a delivery that affect neither its timer nor its queue.
-    fn describe(&mut self, key: PendingKey, ack_timeout_ms: u64, content: u32, task: u32) {
+    fn set_lease_properties(&mut self, key: PendingKey, ack_timeout_ms: u64, content: u32, task: u32) {
         let entries = self.subscriptions.get_mut(&key.subscription);
         let Some(entry) = entries.and_then(|entries| entries.get_mut(key.sequence)) else { return };
         entry.content = content;
@@ -110,32 +116,32 @@ impl Deliveries {
                 self.last_terms = terms;
             }
             entry.terms.clone_from(&self.last_terms);
-            self.progress.cover(entry);
+            self.progress.extend_retention_for(entry);
         }
     }
 
     /// Gives a shared delivery back to the named worker that held it before a restart, for one ack timeout. Leases
     /// must be restored in the order in which they were sent.
     pub(crate) fn restore_lease(&mut self, key: PendingKey, worker: WorkerId, task: u32, timeout_ms: u64, now: Now) {
-        self.describe(key, timeout_ms, 0, task);
+        self.set_lease_properties(key, timeout_ms, 0, task);
         self.fleet.removals.insert(worker, (AT_ONCE, None));
-        let order = self.progress.next_order();
-        self.change(key, |entry| {
+        let order = self.progress.next_send_order();
+        self.update_entry(key, |entry| {
             (entry.lease, entry.order) = (QueueLease::Held, order);
             entry.fails_at = now.after(entry.policy().ack_timeout());
         });
-        self.assign(key, worker, true);
+        self.assign_worker(key, worker, true);
     }
 
     pub(crate) fn restore_suspect(&mut self, key: PendingKey) {
-        self.change(key, |entry| entry.is_suspect = true);
+        self.update_entry(key, |entry| entry.is_suspect = true);
     }
 
     /// Ends the lease of a queued delivery whose timer is due, which frees its slot. Returns whether it did.
     pub(crate) fn end_lease(&mut self, key: PendingKey, now: Now) -> bool {
-        let has_lapsed = self.get(key).is_some_and(|entry| entry.is_leased() && !entry.is_over(now));
+        let has_lapsed = self.get(key).is_some_and(|entry| entry.is_leased() && !entry.is_expired_or_exhausted(now));
         if has_lapsed {
-            self.change(key, |entry| {
+            self.update_entry(key, |entry| {
                 // The timeout of a kept lease is the first evidence that its worker restarted.
                 let has_crashed = entry.lease == QueueLease::Kept;
                 entry.is_suspect |= has_crashed;
@@ -150,17 +156,18 @@ impl Deliveries {
     }
 
     /// Returns whether any delivery awaits an ack or waits out a backoff.
-    pub(crate) const fn has_active(&self) -> bool {
+    pub(crate) const fn has_active_delivery(&self) -> bool {
         self.active > 0
     }
 
     /// Restarts the ack timeouts of the deliveries that a progress event names, and of those that wait behind them on
     /// the same stream. If a worker names an attempt that is not the current one, all its deliveries wait behind that.
-    pub(crate) fn renew(&mut self, report: ProgressReport<'_>, now: Now) -> LeaseRenewal {
+    pub(crate) fn renew_leases(&mut self, report: ProgressReport<'_>, now: Now) -> LeaseRenewal {
         let ProgressReport { causation_id, task_id, .. } = report;
-        let mut keys: Vec<_> = causation_id.into_iter().chain(task_id).flat_map(|id| self.keys_of(id)).collect();
+        let mut keys: Vec<_> =
+            causation_id.into_iter().chain(task_id).flat_map(|id| self.keys_for_event_id(id)).collect();
         if let Some(hash) = task_id.map(task_hash) {
-            let named = self.tasks.starting_at((hash, 0, 0)).take_while(|(task, ())| task.0 == hash).take(SAME_ID_MAX);
+            let named = self.tasks.iter_from((hash, 0, 0)).take_while(|(task, ())| task.0 == hash).take(SAME_ID_MAX);
             keys.extend(named.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription }));
         }
         let (mut examined, mut is_held) = (keys.len(), false);
@@ -168,12 +175,12 @@ impl Deliveries {
         let mut earliest = BTreeMap::new();
         for key in keys {
             if self.restart_timeout(key, now) {
-                let own = self.get(key).filter(|entry| report.is_from_holder(entry)).map(|entry| entry.worker);
+                let own = self.get(key).filter(|entry| report.is_from_lease_holder(entry)).map(|entry| entry.worker);
                 is_held |= own.is_some();
-                let was_kept = self.is_kept(key);
-                self.change(key, |entry| {
+                let was_kept = self.is_lease_kept_after_reconnect(key);
+                self.update_entry(key, |entry| {
                     if own.is_some() {
-                        entry.confirm();
+                        entry.confirm_receipt();
                         entry.is_started |= is_unambiguous;
                     }
                     let is_earlier =
@@ -182,7 +189,7 @@ impl Deliveries {
                     earliest.entry(entry.worker).and_modify(|order| *order = sent.min(*order)).or_insert(sent);
                 });
                 if let Some(worker) = own.flatten() {
-                    self.note_progress(worker, key, report.attempt, was_kept, now);
+                    self.record_worker_progress(worker, key, report.attempt, was_kept, now);
                 }
             }
         }
@@ -191,10 +198,10 @@ impl Deliveries {
         }
         for (worker, order) in earliest {
             let Some(worker) = worker else {
-                self.note_activity(order, now);
+                self.restart_later_timeouts(order, now);
                 continue;
             };
-            for (_, key) in self.held_by(worker).into_iter().filter(|(later, _)| *later > order) {
+            for (_, key) in self.leases_held_by(worker).into_iter().filter(|(later, _)| *later > order) {
                 examined += 1;
                 self.restart_timeout(key, now);
             }
@@ -203,8 +210,15 @@ impl Deliveries {
     }
 
     /// Records what progress proves: that a worker runs two tasks, or has not restarted since it got this one.
-    fn note_progress(&mut self, id: WorkerId, key: PendingKey, attempt: Option<u32>, was_kept: bool, now: Now) {
-        self.note_life(id, now);
+    fn record_worker_progress(
+        &mut self,
+        id: WorkerId,
+        key: PendingKey,
+        attempt: Option<u32>,
+        was_kept: bool,
+        now: Now,
+    ) {
+        self.record_worker_activity(id, now);
         let Some((is_started, attempts)) = self.get(key).map(|one| (one.is_started, one.attempts())) else { return };
         let Some(worker) = self.fleet.workers.get_mut(&id) else { return };
         if is_started && *worker.first_reported.get_or_insert(key.sequence) != key.sequence {
@@ -221,22 +235,22 @@ impl Deliveries {
         self.extend_timeout(key);
         let is_running = self.get(key).is_some_and(|entry| entry.is_in_flight(now));
         if is_running {
-            self.change(key, |entry| entry.fails_at = now.after(entry.policy().ack_timeout()));
+            self.update_entry(key, |entry| entry.fails_at = now.after(entry.policy().ack_timeout()));
         }
         is_running
     }
 
-    pub(crate) fn settle(&mut self, target: AnswerTarget<'_>) -> Vec<(PendingKey, Pending)> {
-        self.addressed(target).into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
+    pub(crate) fn apply_ack(&mut self, target: AckTarget<'_>) -> Vec<(PendingKey, Pending)> {
+        self.keys_for_ack_target(target).into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
     }
 
     /// Fails the attempts that a nack is about, unless a later attempt has begun. Returns their previous states.
-    pub(crate) fn refuse(&mut self, target: AnswerTarget<'_>, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
-        let mut keys = self.addressed(target);
+    pub(crate) fn apply_nack(&mut self, target: AckTarget<'_>, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
+        let mut keys = self.keys_for_ack_target(target);
         // A client may reject an event that has not been sent yet. That is safe, because the event becomes a dead
         // letter, whereas an ack would lose it.
         if keys.is_empty() && !nack.retryable && target.sequence.is_none() && target.attempt.is_none() {
-            keys.extend(self.keys_of(target.event_id));
+            keys.extend(self.keys_for_event_id(target.event_id));
             let oldest = keys.iter().map(|key| key.sequence).min();
             keys.retain(|key| Some(key.sequence) == oldest);
         }
@@ -247,15 +261,15 @@ impl Deliveries {
     }
 
     /// Returns the sequence of the oldest event with the id that an answer names, if the answer finds no sent one.
-    pub(crate) fn oldest_if_unsent(&self, target: AnswerTarget<'_>) -> Option<u64> {
-        let oldest = self.keys_of(target.event_id).map(|key| key.sequence).min();
-        oldest.filter(|_| target.sequence.is_none() && self.addressed(target).is_empty())
+    pub(crate) fn oldest_sequence_if_none_sent(&self, target: AckTarget<'_>) -> Option<u64> {
+        let oldest = self.keys_for_event_id(target.event_id).map(|key| key.sequence).min();
+        oldest.filter(|_| target.sequence.is_none() && self.keys_for_ack_target(target).is_empty())
     }
 
     /// Returns the deliveries of the event that an ack or nack names. Without a sequence, only sent events qualify, and
     /// the one that has awaited a response longest is chosen, together with its identical copies.
-    fn addressed(&self, target: AnswerTarget<'_>) -> Vec<PendingKey> {
-        let mut keys: Vec<_> = self.keys_of(target.event_id).collect();
+    fn keys_for_ack_target(&self, target: AckTarget<'_>) -> Vec<PendingKey> {
+        let mut keys: Vec<_> = self.keys_for_event_id(target.event_id).collect();
         if let Some(sequence) = target.sequence {
             keys.retain(|key| key.sequence == sequence);
             return keys;

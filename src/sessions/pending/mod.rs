@@ -5,10 +5,10 @@
 //! Invariants: an entry is in `subscriptions` under its key, in `ids` under its event id, and in `times` if it has a
 //! timer. All index keys derive from the entry, so its removal leaves nothing behind.
 
-mod dense;
+mod ack_progress;
+mod dense_map;
 pub(crate) mod fleet;
 pub(crate) mod lease;
-mod progress;
 pub(crate) mod queue;
 pub mod retry;
 mod scheduler;
@@ -20,9 +20,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use crate::base::time::{Deadline, Now};
-use dense::DenseMap;
+pub use crate::sessions::compat::pending::*;
+use ack_progress::AckProgress;
+use dense_map::DenseMap;
 use fleet::WorkerFleet;
-use progress::AckProgress;
 use queue::WorkQueues;
 use retry::RetryPolicy;
 use workers::{AttemptRisk, WorkerId};
@@ -146,7 +147,7 @@ impl Attempt {
 
 /// Why a delivery became a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GivenUp {
+pub enum DeadLetterReason {
     /// The event has expired.
     Expired,
     /// The last attempt was not answered in time.
@@ -161,7 +162,7 @@ pub enum DueDelivery {
     /// Begin the next attempt if a stream is live. Otherwise the delivery waits for the next stream.
     Attempt(PendingKey),
     /// The delivery has been removed, and must become a dead letter.
-    DeadLetter(PendingKey, Pending, GivenUp),
+    DeadLetter(PendingKey, Pending, DeadLetterReason),
 }
 
 /// All pending deliveries of one session.
@@ -210,14 +211,14 @@ impl Pending {
         }
     }
 
-    pub(crate) const fn arrived_at(mut self, wall_ms: u64) -> Self {
+    pub(crate) const fn with_arrival_time(mut self, wall_ms: u64) -> Self {
         self.last_attempt = PackedTime::new(wall_ms);
         self
     }
 
     /// Restores the attempt count after a restart. The last attempt gets its full ack timeout again.
     #[must_use]
-    pub fn resumed(mut self, attempts: u32, last_attempt_ms: u64, now: Now) -> Self {
+    pub fn with_restored_attempts(mut self, attempts: u32, last_attempt_ms: u64, now: Now) -> Self {
         self.attempts = u8::try_from(attempts).unwrap_or(u8::MAX);
         self.last_attempt = PackedTime::new(last_attempt_ms);
         if attempts > 0 {
@@ -228,7 +229,7 @@ impl Pending {
 
     /// Fails the delivery now. If `why` is not retryable, it is due as a dead letter at once.
     #[must_use]
-    pub fn given_up(mut self, why: Nack, now: Now) -> Self {
+    pub fn with_failure(mut self, why: Nack, now: Now) -> Self {
         self.fail(why, now);
         self
     }
@@ -242,9 +243,9 @@ impl Pending {
     }
 
     /// Restores a nack that arrived `age_ms` before a restart. A backoff that had not ended starts again.
-    pub(crate) fn rejected_earlier(self, nack: Nack, age_ms: u64, now: Now) -> Self {
-        let mut entry = self.given_up(nack, now);
-        if !entry.is_last() && entry.next_at().is_due(Now(now.0 + age_ms)) {
+    pub(crate) fn with_restored_nack(self, nack: Nack, age_ms: u64, now: Now) -> Self {
+        let mut entry = self.with_failure(nack, now);
+        if !entry.is_last_attempt() && entry.retry_deadline().is_due(Now(now.0 + age_ms)) {
             entry.fails_at = NEVER;
         }
         entry
@@ -289,7 +290,7 @@ impl Pending {
     /// Returns when the next attempt or the dead letter is due without an ack, or `None` while it waits for a stream.
     #[must_use]
     pub fn next_retry_at(&self) -> Option<Deadline> {
-        Some(self.next_at()).filter(|&at| at != NEVER)
+        Some(self.retry_deadline()).filter(|&at| at != NEVER)
     }
 
     fn policy(&self) -> RetryPolicy {
@@ -297,7 +298,7 @@ impl Pending {
     }
 
     /// Returns whether no further attempt is allowed.
-    fn is_last(&self) -> bool {
+    fn is_last_attempt(&self) -> bool {
         let is_exhausted = !self.is_interrupted && self.attempts() >= self.policy().max_attempts;
         is_exhausted || self.nack().is_some_and(|nack| !nack.retryable)
     }
@@ -307,14 +308,14 @@ impl Pending {
     }
 
     /// Records that the worker has shown that it has the delivery, so that the attempt counts.
-    fn confirm(&mut self) {
+    fn confirm_receipt(&mut self) {
         self.is_interrupted = false;
         if self.is_leased() {
             self.lease = QueueLease::Held;
         }
     }
 
-    fn risk_of(&self, attempt: u32) -> AttemptRisk {
+    fn attempt_risk(&self, attempt: u32) -> AttemptRisk {
         let is_last = attempt >= self.policy().max_attempts;
         AttemptRisk { is_retry: attempt > 1, is_last, is_suspect: self.is_suspect }
     }
@@ -323,9 +324,9 @@ impl Pending {
         self.fails_at != NEVER && !self.fails_at.is_due(now)
     }
 
-    fn next_at(&self) -> Deadline {
+    fn retry_deadline(&self) -> Deadline {
         // The addition saturates, so `NEVER` stays `NEVER`.
-        if self.is_last() {
+        if self.is_last_attempt() {
             self.fails_at
         } else {
             Now(self.fails_at.0).after(self.policy().delay_after(self.attempts()))
@@ -333,13 +334,13 @@ impl Pending {
     }
 
     /// Returns whether the delivery has expired or its last attempt has failed.
-    pub(crate) fn is_over(&self, now: Now) -> bool {
-        self.expires_at.is_due(now) || (self.is_last() && self.fails_at.is_due(now))
+    pub(crate) fn is_expired_or_exhausted(&self, now: Now) -> bool {
+        self.expires_at.is_due(now) || (self.is_last_attempt() && self.fails_at.is_due(now))
     }
 
     /// Returns the delivery's next timer.
-    fn changes_at(&self) -> Deadline {
-        let next = if self.is_leased() { self.fails_at } else { self.next_at() };
+    fn next_timer_at(&self) -> Deadline {
+        let next = if self.is_leased() { self.fails_at } else { self.retry_deadline() };
         next.min(self.expires_at)
     }
 }
@@ -354,16 +355,16 @@ impl Deliveries {
             self.last_terms.clone_from(&entry.terms);
         }
         if entry.attempts > 0 && entry.order == 0 {
-            entry.order = self.progress.next_order();
+            entry.order = self.progress.next_send_order();
         }
-        self.progress.cover(&entry);
-        self.queues.link(&mut self.fleet, key, &entry);
-        self.ids.insert((self.hash(&entry.event_id), key.subscription, key.sequence), ());
+        self.progress.extend_retention_for(&entry);
+        self.queues.index_delivery(&mut self.fleet, key, &entry);
+        self.ids.insert((self.hash_event_id(&entry.event_id), key.subscription, key.sequence), ());
         if entry.task != 0 {
             self.tasks.insert((entry.task, key.subscription, key.sequence), ());
         }
-        if entry.changes_at() != NEVER {
-            self.times.insert((entry.changes_at(), key), ());
+        if entry.next_timer_at() != NEVER {
+            self.times.insert((entry.next_timer_at(), key), ());
         }
         self.active += usize::from(entry.fails_at != NEVER);
         self.subscriptions.entry(key.subscription).or_default().insert(key.sequence, entry);
@@ -402,15 +403,15 @@ impl Deliveries {
     /// time. Returns `None` if the delivery is settled, expired, in backoff or about to become a dead letter.
     pub fn begin_attempt(&mut self, key: PendingKey, now: Now, wall_ms: u64) -> Option<Attempt> {
         self.extend_timeout(key);
-        let entry = self.get(key).filter(|entry| !entry.is_over(now))?;
+        let entry = self.get(key).filter(|entry| !entry.is_expired_or_exhausted(now))?;
         let again = entry.attempts > 0;
         if !entry.is_in_flight(now) {
             if entry.next_retry_at().is_some_and(|at| !at.is_due(now)) {
                 return None;
             }
-            let order = self.progress.next_order();
+            let order = self.progress.next_send_order();
             let is_queued = self.queues.options(key.subscription).is_some();
-            self.change(key, |entry| {
+            self.update_entry(key, |entry| {
                 if !std::mem::take(&mut entry.is_interrupted) {
                     entry.attempts = entry.attempts.saturating_add(1);
                 }
@@ -430,14 +431,14 @@ impl Deliveries {
 
     /// Settles and returns every delivery of the event, whatever its attempt.
     pub fn acknowledge(&mut self, event_id: &str) -> Vec<(PendingKey, Pending)> {
-        let keys: Vec<_> = self.keys_of(event_id).collect();
+        let keys: Vec<_> = self.keys_for_event_id(event_id).collect();
         keys.into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
     }
 
     /// Fails the event's attempts that are in flight. A non-retryable nack makes all its deliveries due as dead
     /// letters. Returns the previous states of the changed deliveries.
     pub fn reject(&mut self, event_id: &str, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
-        self.reject_keys(self.keys_of(event_id).collect(), nack, now)
+        self.reject_keys(self.keys_for_event_id(event_id).collect(), nack, now)
     }
 
     fn reject_keys(&mut self, mut keys: Vec<PendingKey>, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
@@ -445,12 +446,12 @@ impl Deliveries {
             self.extend_timeout(key);
         }
         let concerns = |entry: &Pending| {
-            !entry.is_over(now) && (!nack.retryable || entry.is_in_flight(now) || entry.is_interrupted)
+            !entry.is_expired_or_exhausted(now) && (!nack.retryable || entry.is_in_flight(now) || entry.is_interrupted)
         };
         keys.retain(|&key| self.get(key).is_some_and(concerns));
         let before = keys.iter().filter_map(|&key| Some((key, self.get(key)?.clone()))).collect();
         for key in keys {
-            self.change(key, |entry| entry.fail(nack.clone(), now));
+            self.update_entry(key, |entry| entry.fail(nack.clone(), now));
         }
         before
     }
@@ -462,20 +463,20 @@ impl Deliveries {
         if entries.is_empty() {
             self.subscriptions.remove(&key.subscription);
         }
-        self.times.remove((entry.changes_at(), key));
-        self.ids.remove((self.hash(&entry.event_id), key.subscription, key.sequence));
+        self.times.remove((entry.next_timer_at(), key));
+        self.ids.remove((self.hash_event_id(&entry.event_id), key.subscription, key.sequence));
         if entry.task != 0 {
             self.tasks.remove((entry.task, key.subscription, key.sequence));
         }
         self.active -= usize::from(entry.fails_at != NEVER);
-        self.queues.unlink(&mut self.fleet, key, &entry);
+        self.queues.unindex_delivery(&mut self.fleet, key, &entry);
         Some(entry)
     }
 
     /// Removes and returns the first `most` deliveries of an ended subscription. The rest can still be settled or fall
     /// due.
     pub fn end_subscription(&mut self, subscription: u32, most: usize) -> Vec<(PendingKey, Pending)> {
-        let sequences = self.subscriptions.get(&subscription).into_iter().flat_map(|all| all.starting_at(0)).take(most);
+        let sequences = self.subscriptions.get(&subscription).into_iter().flat_map(|all| all.iter_from(0)).take(most);
         let keys: Vec<_> = sequences.map(|&(sequence, _)| PendingKey { sequence, subscription }).collect();
         keys.into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
     }
@@ -490,14 +491,14 @@ impl Deliveries {
     pub fn take_due(&mut self, now: Now) -> Option<DueDelivery> {
         let key = self.due(now)?;
         let entry = self.get(key)?;
-        if !entry.is_over(now) {
-            self.change(key, |entry| entry.fails_at = NEVER);
+        if !entry.is_expired_or_exhausted(now) {
+            self.update_entry(key, |entry| entry.fails_at = NEVER);
             return Some(DueDelivery::Attempt(key));
         }
         let why = match entry.nack() {
-            _ if entry.expires_at.is_due(now) => GivenUp::Expired,
-            Some(_) => GivenUp::Nacked,
-            None => GivenUp::NoAck,
+            _ if entry.expires_at.is_due(now) => DeadLetterReason::Expired,
+            Some(_) => DeadLetterReason::Nacked,
+            None => DeadLetterReason::NoAck,
         };
         self.remove(key).map(|entry| DueDelivery::DeadLetter(key, entry, why))
     }
@@ -510,7 +511,7 @@ impl Deliveries {
 
     /// Returns a subscription's first pending delivery.
     #[must_use]
-    pub fn first_of(&self, subscription: u32) -> Option<PendingKey> {
+    pub fn first_pending_key(&self, subscription: u32) -> Option<PendingKey> {
         let &(sequence, _) = self.subscriptions.get(&subscription)?.first()?;
         Some(PendingKey { sequence, subscription })
     }
@@ -519,7 +520,7 @@ impl Deliveries {
     #[must_use]
     pub fn page(&self, after: PendingKey, up_to: u64, most: usize) -> Vec<PendingKey> {
         let first = |subscription: u32, from: u64| {
-            let &(sequence, _) = self.subscriptions.get(&subscription)?.starting_at(from).next()?;
+            let &(sequence, _) = self.subscriptions.get(&subscription)?.iter_from(from).next()?;
             (sequence <= up_to).then_some(Reverse(PendingKey { sequence, subscription }))
         };
         let from = |subscription| after.sequence.saturating_add((subscription <= after.subscription).into());
@@ -546,9 +547,9 @@ impl Deliveries {
 
     /// Returns whether the limit of pending deliveries with this event id has been reached.
     #[must_use]
-    pub fn has_enough_of(&self, event_id: &str) -> bool {
-        let hash = self.hash(event_id);
-        self.ids.starting_at((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash).nth(SAME_ID_MAX - 1).is_some()
+    pub fn is_event_id_at_limit(&self, event_id: &str) -> bool {
+        let hash = self.hash_event_id(event_id);
+        self.ids.iter_from((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash).nth(SAME_ID_MAX - 1).is_some()
     }
 
     /// Returns whether no delivery is pending.
@@ -570,28 +571,28 @@ impl Deliveries {
         self.subscriptions.get(&subscription)?.first().map(|(_, first)| first.previous)
     }
 
-    fn hash(&self, event_id: &str) -> u32 {
+    fn hash_event_id(&self, event_id: &str) -> u32 {
         self.hasher.hash_one(event_id) as u32
     }
 
-    fn keys_of(&self, event_id: &str) -> impl Iterator<Item = PendingKey> {
-        let hash = self.hash(event_id);
-        let alike = self.ids.starting_at((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash);
+    fn keys_for_event_id(&self, event_id: &str) -> impl Iterator<Item = PendingKey> {
+        let hash = self.hash_event_id(event_id);
+        let alike = self.ids.iter_from((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash);
         let keys = alike.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription });
         keys.filter(move |&key| self.get(key).is_some_and(|entry| *entry.event_id == *event_id))
     }
 
     /// Modifies a delivery and updates its timer and work queue.
-    fn change(&mut self, key: PendingKey, change: impl FnOnce(&mut Pending)) {
+    fn update_entry(&mut self, key: PendingKey, change: impl FnOnce(&mut Pending)) {
         let entries = self.subscriptions.get_mut(&key.subscription);
         let Some(entry) = entries.and_then(|entries| entries.get_mut(key.sequence)) else { return };
-        let before = entry.changes_at();
-        self.queues.unlink(&mut self.fleet, key, entry);
+        let before = entry.next_timer_at();
+        self.queues.unindex_delivery(&mut self.fleet, key, entry);
         self.active -= usize::from(entry.fails_at != NEVER);
         change(entry);
         self.active += usize::from(entry.fails_at != NEVER);
-        self.queues.link(&mut self.fleet, key, entry);
-        let after = entry.changes_at();
+        self.queues.index_delivery(&mut self.fleet, key, entry);
+        let after = entry.next_timer_at();
         if after == before {
             return;
         }

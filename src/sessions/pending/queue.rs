@@ -46,10 +46,10 @@ struct QueueLane {
 
 impl QueueLane {
     /// Returns a delivery's lane, if it is ready to be sent.
-    fn of(entry: &Pending) -> Option<Self> {
-        let holder = entry.worker.filter(|_| entry.lease == QueueLease::Unconfirmed && !entry.is_last());
+    fn for_delivery(entry: &Pending) -> Option<Self> {
+        let holder = entry.worker.filter(|_| entry.lease == QueueLease::Unconfirmed && !entry.is_last_attempt());
         let next = entry.attempts() + u32::from(!entry.is_interrupted);
-        (entry.fails_at == NEVER || holder.is_some()).then(|| Self { risk: entry.risk_of(next), holder })
+        (entry.fails_at == NEVER || holder.is_some()).then(|| Self { risk: entry.attempt_risk(next), holder })
     }
 }
 
@@ -106,7 +106,7 @@ impl WorkQueues {
     }
 
     /// Iterates over the first delivery of each lane, in the queues that may send.
-    pub(super) fn heads(&self) -> impl Iterator<Item = LaneHead> {
+    pub(super) fn lane_heads(&self) -> impl Iterator<Item = LaneHead> {
         let open = self.by_subscription.iter().filter(|(_, queue)| queue.may_send());
         open.flat_map(|(&subscription, queue)| {
             queue.ready.iter().filter_map(move |(&QueueLane { risk, holder }, ready)| {
@@ -123,26 +123,26 @@ impl WorkQueues {
     }
 
     /// Indexes a delivery that was added or changed.
-    pub(super) fn link(&mut self, fleet: &mut WorkerFleet, key: PendingKey, entry: &Pending) {
+    pub(super) fn index_delivery(&mut self, fleet: &mut WorkerFleet, key: PendingKey, entry: &Pending) {
         let Some(queue) = self.by_subscription.get_mut(&key.subscription) else { return };
         if entry.lease == QueueLease::Held {
             queue.in_flight.insert(key.sequence);
-        } else if let Some(lane) = QueueLane::of(entry) {
+        } else if let Some(lane) = QueueLane::for_delivery(entry) {
             queue.ready.entry(lane).or_default().insert(key.sequence);
         }
         if let Some(worker) = entry.worker.filter(|_| entry.is_leased()).and_then(|id| fleet.workers.get_mut(&id)) {
             worker.leases.insert((entry.order, key));
             worker.last_order = worker.last_order.max(entry.order);
             if entry.lease == QueueLease::Held {
-                *worker.held.entry((key.subscription, entry.risk_of(entry.attempts()))).or_default() += 1;
+                *worker.held.entry((key.subscription, entry.attempt_risk(entry.attempts()))).or_default() += 1;
             }
         }
     }
 
-    pub(super) fn unlink(&mut self, fleet: &mut WorkerFleet, key: PendingKey, entry: &Pending) {
+    pub(super) fn unindex_delivery(&mut self, fleet: &mut WorkerFleet, key: PendingKey, entry: &Pending) {
         let Some(queue) = self.by_subscription.get_mut(&key.subscription) else { return };
         queue.in_flight.remove(&key.sequence);
-        if let Some(lane) = QueueLane::of(entry)
+        if let Some(lane) = QueueLane::for_delivery(entry)
             && queue.ready.get_mut(&lane).is_some_and(|ready| ready.remove(&key.sequence) && ready.is_empty())
         {
             queue.ready.remove(&lane);
@@ -151,7 +151,7 @@ impl WorkQueues {
             && worker.leases.remove(&(entry.order, key))
             && entry.lease == QueueLease::Held
         {
-            worker.held.entry((key.subscription, entry.risk_of(entry.attempts()))).and_modify(|count| *count -= 1);
+            worker.held.entry((key.subscription, entry.attempt_risk(entry.attempts()))).and_modify(|count| *count -= 1);
             worker.held.retain(|_, count| *count > 0);
         }
     }
@@ -174,7 +174,7 @@ impl Deliveries {
     }
 
     /// Sets or changes a subscription's options. Attempts that are running keep their leases.
-    pub(crate) fn configure(&mut self, subscription: u32, options: DeliveryOptions, now: Now) {
+    pub(crate) fn set_subscription_options(&mut self, subscription: u32, options: DeliveryOptions, now: Now) {
         let queues = &mut self.queues;
         match options.ack_timeout_ms {
             Some(timeout) => queues.ack_timeouts.insert(subscription, timeout),
@@ -189,11 +189,11 @@ impl Deliveries {
         let (in_flight, ready) = Default::default();
         let queue = WorkQueue { options, in_flight, ready, is_stopped: false };
         queues.by_subscription.insert(subscription, queue);
-        let entries = self.subscriptions.get(&subscription).into_iter().flat_map(|entries| entries.starting_at(0));
+        let entries = self.subscriptions.get(&subscription).into_iter().flat_map(|entries| entries.iter_from(0));
         for sequence in entries.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
             let key = PendingKey { sequence, subscription };
             self.extend_timeout(key);
-            self.change(key, |entry| {
+            self.update_entry(key, |entry| {
                 entry.lease = if entry.is_in_flight(now) { QueueLease::Held } else { QueueLease::Ended };
             });
         }
@@ -210,19 +210,22 @@ impl Deliveries {
 
     /// Prepares a ready delivery for sending: ends an unconfirmed lease, and leaves an expired delivery to its timer.
     pub(crate) fn dequeue(&mut self, key: PendingKey, now: Now) {
-        if self.get(key).is_some_and(|entry| entry.lease == QueueLease::Unconfirmed || entry.is_over(now)) {
-            self.change(key, |entry| {
-                entry.fails_at = if entry.is_over(now) { Deadline(now.0) } else { NEVER };
+        if self
+            .get(key)
+            .is_some_and(|entry| entry.lease == QueueLease::Unconfirmed || entry.is_expired_or_exhausted(now))
+        {
+            self.update_entry(key, |entry| {
+                entry.fails_at = if entry.is_expired_or_exhausted(now) { Deadline(now.0) } else { NEVER };
                 entry.lease = QueueLease::Ended;
             });
         }
     }
 
     /// Returns the lowest sequence, starting at `from`, with a delivery that an attaching stream receives.
-    pub(crate) fn next_for_every_stream(&self, from: u64) -> Option<u64> {
+    pub(crate) fn next_broadcast_sequence(&self, from: u64) -> Option<u64> {
         let heads =
             self.subscriptions.iter().filter_map(|(number, entries)| match self.queues.by_subscription.get(number) {
-                None => entries.starting_at(from).next().map(|(sequence, _)| *sequence),
+                None => entries.iter_from(from).next().map(|(sequence, _)| *sequence),
                 Some(queue) if queue.options.is_shared => None,
                 Some(queue) => queue.in_flight.range(from..).next().copied(),
             });
@@ -230,8 +233,8 @@ impl Deliveries {
     }
 
     /// Records which stream received the attempt that has just begun.
-    pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId, is_named: bool) {
+    pub(crate) fn assign_worker(&mut self, key: PendingKey, worker: WorkerId, is_named: bool) {
         self.fleet.workers.entry(worker).or_default().is_named = is_named;
-        self.change(key, |entry| (entry.worker, entry.is_started) = (Some(worker), false));
+        self.update_entry(key, |entry| (entry.worker, entry.is_started) = (Some(worker), false));
     }
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+pub use crate::sessions::compat::pending_retry::*;
 use crate::wire::json::{Kind, Value};
 
 /// How often and when an unacknowledged event is sent again.
@@ -36,25 +37,25 @@ impl Default for RetryPolicy {
 
 /// `delivery.retry` is not an object, or one of its members is not a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NoPolicy;
+pub struct InvalidRetryPolicy;
 
 impl RetryPolicy {
     /// Parses `delivery.retry` and clamps its values. An absent or null member gets its default.
     ///
     /// # Errors
     /// `retry` is not an object, or a member is not a number.
-    pub fn read(retry: Value<'_>) -> Result<Self, NoPolicy> {
+    pub fn read(retry: Value<'_>) -> Result<Self, InvalidRetryPolicy> {
         if retry.kind != Kind::Object {
-            return Err(NoPolicy);
+            return Err(InvalidRetryPolicy);
         }
         let default = Self::default();
-        let number = |name: &str, default: f64, least: f64, most: f64| match retry.present(name) {
+        let number = |name: &str, default: f64, least: f64, most: f64| match retry.non_null_member(name) {
             None => Ok(default),
             // A number too large for `f64` parses as infinity, and is clamped like any other.
             Some(Value { kind: Kind::Number, text, .. }) => {
-                Ok(text.parse::<f64>().map_err(|_| NoPolicy)?.clamp(least, most))
+                Ok(text.parse::<f64>().map_err(|_| InvalidRetryPolicy)?.clamp(least, most))
             }
-            Some(_) => Err(NoPolicy),
+            Some(_) => Err(InvalidRetryPolicy),
         };
         // The limits are far below 2^53, so the casts only drop the fraction.
         let whole = |name, default: u64, least: f64, most| number(name, default as f64, least, most).map(|n| n as u64);
@@ -88,19 +89,19 @@ mod tests {
     use super::*;
     use crate::wire::json;
 
-    fn read(retry: &str) -> Result<RetryPolicy, NoPolicy> {
+    fn parse_policy(retry: &str) -> Result<RetryPolicy, InvalidRetryPolicy> {
         RetryPolicy::read(json::scan(retry.as_bytes()).unwrap().root)
     }
 
-    fn delays(policy: RetryPolicy, attempts: u32) -> Vec<u128> {
+    fn backoff_delays_ms(policy: RetryPolicy, attempts: u32) -> Vec<u128> {
         (1..=attempts).map(|attempt| policy.delay_after(attempt).as_millis()).collect()
     }
 
     #[test]
     fn delays_grow_up_to_the_maximum() {
-        assert_eq!(delays(RetryPolicy::default(), 7), [1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]);
+        assert_eq!(backoff_delays_ms(RetryPolicy::default(), 7), [1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]);
         let slow = RetryPolicy { backoff_ms: 100, backoff_multiplier: 1.5, ..RetryPolicy::default() };
-        assert_eq!(delays(slow, 5), [100, 150, 225, 338, 507], "delays should be rounded up");
+        assert_eq!(backoff_delays_ms(slow, 5), [100, 150, 225, 338, 507], "delays should be rounded up");
         let steep = RetryPolicy { backoff_multiplier: 100.0, max_backoff_ms: 86_400_000, ..RetryPolicy::default() };
         assert_eq!(steep.delay_after(100).as_millis(), 86_400_000);
         let none = RetryPolicy { backoff_ms: 0, backoff_multiplier: 100.0, ..RetryPolicy::default() };
@@ -110,13 +111,14 @@ mod tests {
     #[test]
     fn members_are_clamped_and_override_the_defaults() {
         let default = RetryPolicy::default();
-        assert_eq!(read("{}"), Ok(default));
-        assert_eq!(read(r#"{"max_attempts":null,"other":"x"}"#), Ok(default));
+        assert_eq!(parse_policy("{}"), Ok(default));
+        assert_eq!(parse_policy(r#"{"max_attempts":null,"other":"x"}"#), Ok(default));
         for (text, clamped) in [("-1", 1), ("0", 1), ("2.5", 2), ("1e400", 100), ("-1e400", 1), ("1e30", 100)] {
-            let policy = read(&format!(r#"{{"max_attempts":{text}}}"#)).unwrap();
+            let policy = parse_policy(&format!(r#"{{"max_attempts":{text}}}"#)).unwrap();
             assert_eq!(policy, RetryPolicy { max_attempts: clamped, ..default }, "{text}");
         }
-        let policy = read(r#"{"backoff_ms":-1,"backoff_multiplier":1.25,"max_backoff_ms":1e9,"ack_timeout_ms":9.9}"#);
+        let policy =
+            parse_policy(r#"{"backoff_ms":-1,"backoff_multiplier":1.25,"max_backoff_ms":1e9,"ack_timeout_ms":9.9}"#);
         let expected = RetryPolicy {
             backoff_ms: 0,
             backoff_multiplier: 1.25,
@@ -130,7 +132,7 @@ mod tests {
     #[test]
     fn non_numeric_members_are_rejected() {
         for retry in [r#"{"max_attempts":"3"}"#, r#"{"backoff_ms":true}"#, "[]", "3", r#"{"ack_timeout_ms":{}}"#] {
-            assert_eq!(read(retry), Err(NoPolicy), "{retry}");
+            assert_eq!(parse_policy(retry), Err(InvalidRetryPolicy), "{retry}");
         }
     }
 }

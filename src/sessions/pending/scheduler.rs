@@ -80,23 +80,24 @@ where
     }
 
     /// Reserves the worker that can take `head` soonest, if `head` is a suspect that any worker may get.
-    fn reserve(&self, head: LaneHead) -> Option<SuspectReservation> {
+    fn reserve_worker_for_suspect(&self, head: LaneHead) -> Option<SuspectReservation> {
         if !head.risk.is_suspect || head.holder.is_some() {
             return None;
         }
         let waiting_since = self.deliveries.get(head.key)?.order;
-        let has_slot = |id: &WorkerId| self.worker(*id).has_slot_for(head.key, waiting_since, head.options.prefetch);
+        let has_slot =
+            |id: &WorkerId| self.worker(*id).has_slot_for_suspect(head.key, waiting_since, head.options.prefetch);
         let worker = self.live.clone().filter(has_slot).min_by_key(|id| {
             let worker = self.worker(*id);
             let is_full = !self.has_credit(worker, head);
-            let last_attempts = worker.count(|_, held| held.is_last);
+            let last_attempts = worker.count_confirmed_leases(|_, held| held.is_last);
             (worker.health(), is_full, last_attempts, *id)
         })?;
         Some(SuspectReservation { sequence: head.key.sequence, worker })
     }
 
     /// Returns when and where `head` can be sent, or `None` if it must wait for a commit or a worker.
-    fn choose(&self, head: LaneHead, reservation: Option<SuspectReservation>) -> Option<DispatchChoice> {
+    fn choose_dispatch(&self, head: LaneHead, reservation: Option<SuspectReservation>) -> Option<DispatchChoice> {
         let key = head.key;
         if !self.deliveries.is_stored(key.sequence) {
             return None;
@@ -108,26 +109,27 @@ where
         let may_get = |id: &WorkerId| head.holder.is_none_or(|holder| holder == *id);
         let is_unreserved = |id: &WorkerId| !reservation.is_some_and(|one| one.excludes(head, *id, self.worker(*id)));
         let candidates = self.live.clone().filter(may_get).filter(is_unreserved);
-        let best = candidates.filter_map(|id| self.offer(head, id, previous)).min()?;
+        let best = candidates.filter_map(|id| self.worker_offer(head, id, previous)).min()?;
         Some(DispatchChoice { from: best.from, is_unheld: head.holder.is_none(), key, worker: Some(best.worker) })
     }
 
     /// Returns a worker's offer for `head`, whose last attempt went to `previous`.
-    fn offer(&self, head: LaneHead, id: WorkerId, previous: Option<WorkerId>) -> Option<WorkerOffer> {
+    fn worker_offer(&self, head: LaneHead, id: WorkerId, previous: Option<WorkerId>) -> Option<WorkerOffer> {
         let worker = self.worker(id);
         if !self.has_credit(worker, head) {
             return None;
         }
         let LaneHead { risk, options, holder, .. } = head;
-        let healthy_from = self.health_wait_ends(worker, risk)?;
+        let healthy_from = self.health_wait_deadline(worker, risk)?;
         let is_prefetch_doubted = self.deliveries.fleet.is_prefetch_doubted;
-        let safe_from = worker.danger_ends(risk, options.prefetch, holder.is_none(), is_prefetch_doubted)?;
+        let safe_from =
+            worker.earliest_safe_attempt_time(risk, options.prefetch, holder.is_none(), is_prefetch_doubted)?;
         let prefers_health = risk.is_retry || risk.is_last;
         let packs_suspects = risk.is_suspect && options.prefetch < usize::MAX;
         Some(WorkerOffer {
             from: self.now.max(healthy_from).max(safe_from),
             is_avoided: previous == Some(id) || (prefers_health && self.has_healthier_peer(worker)),
-            spreads_suspects: packs_suspects && worker.count(|_, held| held.is_suspect) == 0,
+            spreads_suspects: packs_suspects && worker.count_confirmed_leases(|_, held| held.is_suspect) == 0,
             leases: worker.leases.len(),
             last_order: worker.last_order,
             worker: id,
@@ -135,14 +137,18 @@ where
     }
 
     fn has_healthier_peer(&self, worker: &QueueWorker) -> bool {
-        let best = || *self.best_health.get_or_init(|| self.deliveries.best_health(self.connected.clone()));
+        let best = || *self.best_health.get_or_init(|| self.deliveries.best_worker_health(self.connected.clone()));
         worker.health() != WorkerHealth::Healthy && Some(worker.health()) != best()
     }
 
     /// Returns whether more workers reject tasks than are healthy, which points to a cause outside the workers.
     fn is_outage(&self) -> bool {
         *self.is_outage.get_or_init(|| {
-            let workers = self.connected.clone().chain(self.deliveries.fleet.expected_back()).map(|id| self.worker(id));
+            let workers = self
+                .connected
+                .clone()
+                .chain(self.deliveries.fleet.workers_awaiting_reconnect())
+                .map(|id| self.worker(id));
             let rejecting = workers.clone().filter(|worker| worker.is_rejecting()).count();
             let healthy = workers.filter(|worker| worker.health() == WorkerHealth::Healthy).count();
             rejecting > healthy
@@ -150,14 +156,14 @@ where
     }
 
     /// Returns whether an outage explains a worker's one or two failures.
-    fn is_excused(&self, worker: &QueueWorker) -> bool {
+    fn is_excused_by_outage(&self, worker: &QueueWorker) -> bool {
         worker.health() == WorkerHealth::Failed && worker.is_rejecting() && self.is_outage()
     }
 
     /// Returns until when a worker leaves an attempt to a healthier one, or `None` if it does so until it recovers.
-    fn health_wait_ends(&self, worker: &QueueWorker, risk: AttemptRisk) -> Option<Deadline> {
-        if self.has_healthier_peer(worker) && !self.is_excused(worker) {
-            return worker.penalty_ends(risk);
+    fn health_wait_deadline(&self, worker: &QueueWorker, risk: AttemptRisk) -> Option<Deadline> {
+        if self.has_healthier_peer(worker) && !self.is_excused_by_outage(worker) {
+            return worker.penalty_deadline(risk);
         }
         let awaits_replacement = risk.is_last && risk.is_retry && worker.health() == WorkerHealth::FailedRepeatedly;
         Some(self.deliveries.fleet.replacement_due.filter(|_| awaits_replacement).unwrap_or(AT_ONCE))
@@ -166,9 +172,9 @@ where
 
 impl Deliveries {
     /// Returns the health of the best worker among those that are connected or are expected back.
-    pub(crate) fn best_health(&self, connected: impl Iterator<Item = WorkerId>) -> Option<WorkerHealth> {
+    pub(crate) fn best_worker_health(&self, connected: impl Iterator<Item = WorkerId>) -> Option<WorkerHealth> {
         let health = |id| self.fleet.workers.get(&id).map_or(WorkerHealth::Healthy, QueueWorker::health);
-        connected.chain(self.fleet.expected_back()).map(health).min()
+        connected.chain(self.fleet.workers_awaiting_reconnect()).map(health).min()
     }
 
     /// Returns when the next queued delivery can be sent, which it is, and its worker if the queue is shared. `live`
@@ -190,8 +196,8 @@ impl Deliveries {
             new_worker: QueueWorker::default(),
         };
         // Only the oldest suspect gets a reservation.
-        let reservation = self.queues.heads().filter_map(|head| scheduler.reserve(head)).min();
-        let next = self.queues.heads().filter_map(|head| scheduler.choose(head, reservation)).min()?;
+        let reservation = self.queues.lane_heads().filter_map(|head| scheduler.reserve_worker_for_suspect(head)).min();
+        let next = self.queues.lane_heads().filter_map(|head| scheduler.choose_dispatch(head, reservation)).min()?;
         Some((next.from, next.key, next.worker))
     }
 }

@@ -14,11 +14,11 @@ fn policy() -> RetryPolicy {
     RetryPolicy { max_attempts: 2, backoff_ms: 50, ack_timeout_ms: 100, ..RetryPolicy::default() }
 }
 
-fn entry(id: &str) -> Pending {
+fn pending_entry(id: &str) -> Pending {
     Pending::new(id, policy(), None, 0)
 }
 
-fn expiring(id: &str, at: u64) -> Pending {
+fn expiring_entry(id: &str, at: u64) -> Pending {
     Pending::new(id, policy(), Some(Deadline(at)), 0)
 }
 
@@ -26,7 +26,7 @@ fn nack(retryable: bool) -> Nack {
     Nack { error: r#"{"code":"internal_error"}"#.into(), retryable }
 }
 
-fn begun(entry: Pending) -> Deliveries {
+fn deliveries_with_first_attempt(entry: Pending) -> Deliveries {
     let mut deliveries = Deliveries::default();
     deliveries.track(key(1, 7), entry);
     assert_eq!(deliveries.begin_attempt(key(1, 7), Now(0), WALL), Some(Attempt { number: 1, again: false }));
@@ -37,7 +37,7 @@ fn keys(entries: &[(PendingKey, Pending)]) -> Vec<PendingKey> {
     entries.iter().map(|(key, _)| *key).collect()
 }
 
-fn take(deliveries: &mut Deliveries, now: u64) -> Option<(PendingKey, Option<GivenUp>)> {
+fn take_due_action(deliveries: &mut Deliveries, now: u64) -> Option<(PendingKey, Option<DeadLetterReason>)> {
     match deliveries.take_due(Now(now))? {
         DueDelivery::Attempt(key) => Some((key, None)),
         DueDelivery::DeadLetter(key, _, why) => Some((key, Some(why))),
@@ -46,28 +46,30 @@ fn take(deliveries: &mut Deliveries, now: u64) -> Option<(PendingKey, Option<Giv
 
 fn assert_empty(deliveries: &Deliveries) {
     assert!(deliveries.is_empty() && deliveries.subscriptions.is_empty() && deliveries.times.is_empty());
-    assert!(deliveries.tasks.is_empty() && !deliveries.has_active());
+    assert!(deliveries.tasks.is_empty() && !deliveries.has_active_delivery());
 }
 
 #[test]
 fn unanswered_attempts_back_off_then_become_a_dead_letter() {
-    let mut deliveries = begun(entry("a"));
+    let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
     assert_eq!(deliveries.next_at(), Some(Deadline(150)), "expected 100 ms for the ack and 50 ms of backoff");
-    assert_eq!(take(&mut deliveries, 149), None);
-    assert_eq!(take(&mut deliveries, 150), Some((key(1, 7), None)));
-    assert_eq!(take(&mut deliveries, 150), None, "a due delivery should be returned only once");
+    assert_eq!(take_due_action(&mut deliveries, 149), None);
+    assert_eq!(take_due_action(&mut deliveries, 150), Some((key(1, 7), None)));
+    assert_eq!(take_due_action(&mut deliveries, 150), None, "a due delivery should be returned only once");
     assert_eq!(deliveries.begin_attempt(key(1, 7), Now(150), WALL + 150), Some(Attempt { number: 2, again: true }));
     assert_eq!(deliveries.get(key(1, 7)).unwrap().last_attempt_ms(), Some(WALL + 150));
-    assert_eq!(take(&mut deliveries, 249), None);
-    let Some(DueDelivery::DeadLetter(_, dead, GivenUp::NoAck)) = deliveries.take_due(Now(250)) else { panic!() };
+    assert_eq!(take_due_action(&mut deliveries, 249), None);
+    let Some(DueDelivery::DeadLetter(_, dead, DeadLetterReason::NoAck)) = deliveries.take_due(Now(250)) else {
+        panic!()
+    };
     assert_eq!((dead.event_id(), dead.attempts(), dead.nack()), ("a", 2, None));
     assert_empty(&deliveries);
 }
 
 #[test]
-fn an_ack_settles_whatever_the_attempt() {
-    let mut deliveries = begun(entry("a"));
-    take(&mut deliveries, 150);
+fn an_ack_settles_the_delivery_regardless_of_attempt() {
+    let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
+    take_due_action(&mut deliveries, 150);
     deliveries.begin_attempt(key(1, 7), Now(150), WALL);
     assert_eq!(
         keys(&deliveries.acknowledge("a")),
@@ -83,7 +85,7 @@ fn an_ack_settles_whatever_the_attempt() {
 fn an_ack_settles_every_delivery_of_its_event_and_no_other() {
     let mut deliveries = Deliveries::default();
     for (at, id) in [(key(1, 0), "a"), (key(1, 1), "a"), (key(2, 0), "b"), (key(9, 1), "a")] {
-        deliveries.track(at, entry(id));
+        deliveries.track(at, pending_entry(id));
     }
     assert_eq!(deliveries.acknowledge("c"), []);
     let mut settled = keys(&deliveries.acknowledge("a"));
@@ -94,11 +96,11 @@ fn an_ack_settles_every_delivery_of_its_event_and_no_other() {
 
 #[test]
 fn nack_fails_only_the_attempt_in_flight() {
-    let mut deliveries = begun(entry("a"));
+    let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
     assert_eq!(keys(&deliveries.reject("a", &nack(true), Now(30))), [key(1, 7)]);
     assert_eq!(deliveries.next_at(), Some(Deadline(80)), "the backoff should start at the nack");
     assert_eq!(deliveries.reject("a", &nack(true), Now(60)), [], "a nack during the backoff should change nothing");
-    assert_eq!(take(&mut deliveries, 80), Some((key(1, 7), None)));
+    assert_eq!(take_due_action(&mut deliveries, 80), Some((key(1, 7), None)));
     assert_eq!(
         deliveries.reject("a", &nack(true), Now(81)),
         [],
@@ -107,45 +109,51 @@ fn nack_fails_only_the_attempt_in_flight() {
     deliveries.begin_attempt(key(1, 7), Now(90), WALL);
     assert_eq!(deliveries.get(key(1, 7)).unwrap().nack(), None, "a new attempt should clear the previous nack");
     deliveries.reject("a", &nack(true), Now(95));
-    let Some(DueDelivery::DeadLetter(_, dead, GivenUp::Nacked)) = deliveries.take_due(Now(95)) else { panic!() };
+    let Some(DueDelivery::DeadLetter(_, dead, DeadLetterReason::Nacked)) = deliveries.take_due(Now(95)) else {
+        panic!()
+    };
     assert_eq!(dead.nack(), Some(&nack(true)), "the last attempt's nack should be kept");
 }
 
 #[test]
-fn a_final_nack_gives_up_at_once_in_every_state() {
-    let (waiting, in_flight, in_back_off) = (Deliveries::default(), begun(entry("a")), begun(entry("a")));
+fn a_non_retryable_nack_dead_letters_at_once_in_every_state() {
+    let (waiting, in_flight, in_back_off) = (
+        Deliveries::default(),
+        deliveries_with_first_attempt(pending_entry("a")),
+        deliveries_with_first_attempt(pending_entry("a")),
+    );
     for (mut deliveries, now) in [(waiting, 20), (in_flight, 20), (in_back_off, 120)] {
         if deliveries.is_empty() {
-            deliveries.track(key(1, 7), entry("a"));
+            deliveries.track(key(1, 7), pending_entry("a"));
         }
         deliveries.reject("a", &nack(false), Now(now));
         assert_eq!(deliveries.begin_attempt(key(1, 7), Now(now), WALL), None);
-        assert_eq!(take(&mut deliveries, now), Some((key(1, 7), Some(GivenUp::Nacked))));
+        assert_eq!(take_due_action(&mut deliveries, now), Some((key(1, 7), Some(DeadLetterReason::Nacked))));
         assert_empty(&deliveries);
     }
 }
 
 #[test]
-fn expiry_counts_in_every_state() {
+fn an_expired_delivery_becomes_a_dead_letter_in_every_state() {
     let mut waiting = Deliveries::default();
-    waiting.track(key(1, 7), expiring("a", 70));
-    let in_flight = begun(expiring("a", 70));
-    let in_back_off = begun(expiring("a", 120));
-    let mut without_stream = begun(expiring("a", 300));
-    assert_eq!(take(&mut without_stream, 150), Some((key(1, 7), None)));
+    waiting.track(key(1, 7), expiring_entry("a", 70));
+    let in_flight = deliveries_with_first_attempt(expiring_entry("a", 70));
+    let in_back_off = deliveries_with_first_attempt(expiring_entry("a", 120));
+    let mut without_stream = deliveries_with_first_attempt(expiring_entry("a", 300));
+    assert_eq!(take_due_action(&mut without_stream, 150), Some((key(1, 7), None)));
     for (mut deliveries, at) in [(waiting, 70), (in_flight, 70), (in_back_off, 120), (without_stream, 300)] {
         assert_eq!(deliveries.next_at(), Some(Deadline(at)));
-        assert_eq!(take(&mut deliveries, at - 1), None);
+        assert_eq!(take_due_action(&mut deliveries, at - 1), None);
         assert_eq!(deliveries.begin_attempt(key(1, 7), Now(at), WALL), None, "no further attempt should begin");
-        assert_eq!(take(&mut deliveries, at), Some((key(1, 7), Some(GivenUp::Expired))));
+        assert_eq!(take_due_action(&mut deliveries, at), Some((key(1, 7), Some(DeadLetterReason::Expired))));
         assert_empty(&deliveries);
     }
 }
 
 #[test]
-fn without_a_stream_a_due_attempt_waits_uncounted() {
-    let mut deliveries = begun(entry("a"));
-    assert_eq!(take(&mut deliveries, 150), Some((key(1, 7), None)));
+fn a_due_attempt_is_not_counted_until_a_stream_attaches() {
+    let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
+    assert_eq!(take_due_action(&mut deliveries, 150), Some((key(1, 7), None)));
     assert_eq!(deliveries.next_at(), None, "no timer should be set");
     let waiting = deliveries.get(key(1, 7)).unwrap();
     assert_eq!((waiting.attempts(), waiting.next_retry_at()), (1, None));
@@ -156,7 +164,7 @@ fn without_a_stream_a_due_attempt_waits_uncounted() {
 
 #[test]
 fn new_stream_gets_the_current_attempt_or_the_next() {
-    let mut deliveries = begun(entry("a"));
+    let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
     let repeated = deliveries.begin_attempt(key(1, 7), Now(99), WALL + 99);
     assert_eq!(repeated, Some(Attempt { number: 1, again: true }));
     let in_flight = deliveries.get(key(1, 7)).unwrap();
@@ -169,7 +177,7 @@ fn new_stream_gets_the_current_attempt_or_the_next() {
 
 #[test]
 fn unstored_ack_or_nack_is_rolled_back() {
-    let mut deliveries = begun(entry("a"));
+    let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
     for (at, before) in deliveries.acknowledge("a") {
         deliveries.restore(at, before, Now(20));
     }
@@ -181,20 +189,24 @@ fn unstored_ack_or_nack_is_rolled_back() {
         (1, Some(Deadline(150))),
         "a rollback should restore the earlier state"
     );
-    take(&mut deliveries, 150);
+    take_due_action(&mut deliveries, 150);
     let waiting = deliveries.remove(key(1, 7)).unwrap();
     deliveries.restore(key(1, 7), waiting, Now(200));
-    assert_eq!(take(&mut deliveries, 250), Some((key(1, 7), None)), "a restored delivery should become due again");
+    assert_eq!(
+        take_due_action(&mut deliveries, 250),
+        Some((key(1, 7), None)),
+        "a restored delivery should become due again"
+    );
 }
 
 #[test]
 fn restart_gives_the_last_attempt_a_full_timeout() {
     let mut deliveries = Deliveries::default();
-    deliveries.track(key(1, 0), entry("a").resumed(2, WALL, Now(10)));
-    deliveries.track(key(2, 0), entry("b").resumed(0, 0, Now(10)));
+    deliveries.track(key(1, 0), pending_entry("a").with_restored_attempts(2, WALL, Now(10)));
+    deliveries.track(key(2, 0), pending_entry("b").with_restored_attempts(0, 0, Now(10)));
     assert_eq!(deliveries.next_at(), Some(Deadline(110)));
     assert_eq!(deliveries.begin_attempt(key(1, 0), Now(109), WALL), Some(Attempt { number: 2, again: true }));
-    assert_eq!(take(&mut deliveries, 110), Some((key(1, 0), Some(GivenUp::NoAck))));
+    assert_eq!(take_due_action(&mut deliveries, 110), Some((key(1, 0), Some(DeadLetterReason::NoAck))));
     assert_eq!((deliveries.len(), deliveries.next_at()), (1, None));
 }
 
@@ -202,20 +214,21 @@ fn restart_gives_the_last_attempt_a_full_timeout() {
 fn due_deliveries_come_oldest_first() {
     let mut deliveries = Deliveries::default();
     for (sequence, begins) in [(1, 30), (2, 10), (3, 20), (4, 10)] {
-        deliveries.track(key(sequence, 0), entry("a"));
+        deliveries.track(key(sequence, 0), pending_entry("a"));
         deliveries.begin_attempt(key(sequence, 0), Now(begins), WALL);
     }
     assert_eq!((deliveries.due(Now(159)), deliveries.due(Now(160))), (None, Some(key(2, 0))));
-    let due: Vec<_> = std::iter::from_fn(|| take(&mut deliveries, 500)).map(|(key, _)| key.sequence).collect();
+    let due: Vec<_> =
+        std::iter::from_fn(|| take_due_action(&mut deliveries, 500)).map(|(key, _)| key.sequence).collect();
     assert_eq!(due, [2, 4, 3, 1]);
 }
 
 #[test]
-fn pages_go_by_sequence_across_subscriptions() {
+fn pages_are_ordered_by_sequence_across_subscriptions() {
     let mut deliveries = Deliveries::default();
     let all = [key(1, 3), key(2, 0), key(2, 3), key(2, 5), key(4, 0), key(7, 3)];
     for at in all {
-        deliveries.track(at, entry("a"));
+        deliveries.track(at, pending_entry("a"));
     }
     assert_eq!(deliveries.page(key(0, 0), u64::MAX, 10), all);
     assert_eq!(deliveries.page(key(0, 0), 2, 10), all[..4]);
@@ -237,8 +250,8 @@ fn subscription_count_and_cursor_follow_acks_and_removal() {
     assert_eq!(standing(&deliveries), (2, Some(0)), "the first delivery is still pending");
     deliveries.acknowledge("3");
     assert_eq!(standing(&deliveries), (1, Some(5)));
-    deliveries.track(key(9, 1), entry("9"));
-    assert_eq!(deliveries.first_of(1), Some(key(8, 1)));
+    deliveries.track(key(9, 1), pending_entry("9"));
+    assert_eq!(deliveries.first_pending_key(1), Some(key(8, 1)));
     assert_eq!(keys(&deliveries.end_subscription(1, 1)), [key(8, 1)]);
     assert_eq!(keys(&deliveries.end_subscription(1, 10)), [key(9, 1)]);
     assert_eq!((standing(&deliveries), deliveries.len()), ((0, None), 1));
@@ -248,12 +261,12 @@ fn subscription_count_and_cursor_follow_acks_and_removal() {
 fn repeated_event_id_is_limited_until_acknowledged() {
     let mut deliveries = Deliveries::default();
     for sequence in 1..=SAME_ID_MAX as u64 {
-        assert!(!deliveries.has_enough_of("a"));
-        deliveries.track(key(sequence, 0), entry("a"));
+        assert!(!deliveries.is_event_id_at_limit("a"));
+        deliveries.track(key(sequence, 0), pending_entry("a"));
     }
-    assert!(deliveries.has_enough_of("a") && !deliveries.has_enough_of("b"));
+    assert!(deliveries.is_event_id_at_limit("a") && !deliveries.is_event_id_at_limit("b"));
     assert_eq!(deliveries.acknowledge("a").len(), SAME_ID_MAX);
-    assert!(!deliveries.has_enough_of("a"));
+    assert!(!deliveries.is_event_id_at_limit("a"));
     assert_empty(&deliveries);
 }
 
@@ -261,12 +274,12 @@ fn repeated_event_id_is_limited_until_acknowledged() {
 fn an_ack_restarts_the_timeouts_of_later_deliveries_only() {
     let mut deliveries = Deliveries::default();
     for (sequence, id) in [(1, "a"), (2, "b"), (3, "c")] {
-        deliveries.track(key(sequence, 1), entry(id));
+        deliveries.track(key(sequence, 1), pending_entry(id));
         deliveries.begin_attempt(key(sequence, 1), Now(0), WALL);
     }
     let answer = |deliveries: &mut Deliveries, id, now| {
         let (_, settled) = deliveries.acknowledge(id).remove(0);
-        deliveries.note_answer(&settled, Now(now));
+        deliveries.record_ack_or_nack(&settled, Now(now));
     };
     let retry_at =
         |deliveries: &Deliveries, sequence| deliveries.next_retry_at(deliveries.get(key(sequence, 1)).unwrap());
@@ -279,7 +292,7 @@ fn an_ack_restarts_the_timeouts_of_later_deliveries_only() {
 
 /// A pending delivery may take 200 bytes, including a UUID as its id. `perf/backlog.py` measures the total.
 #[test]
-fn an_entry_is_small() {
+fn pending_entry_stays_within_its_size_limit() {
     assert_eq!(size_of::<Pending>(), 80);
     let places = size_of::<u64>() + size_of::<(Deadline, PendingKey)>() + size_of::<(u32, u32, u64)>();
     assert_eq!(places, 48);
@@ -292,12 +305,12 @@ fn an_entry_is_small() {
 /// A reference implementation with explicit states and no timers.
 #[derive(Debug, Default)]
 struct Model {
-    entries: Vec<Modelled>,
+    entries: Vec<ModelDelivery>,
     now: u64,
 }
 
 #[derive(Debug, Clone)]
-struct Modelled {
+struct ModelDelivery {
     key: PendingKey,
     id: u8,
     policy: RetryPolicy,
@@ -312,29 +325,29 @@ enum State {
     Waits,
     InFlight { until: u64 },
     BackOff { until: u64 },
-    Over(GivenUp),
+    Over(DeadLetterReason),
 }
 
-impl Modelled {
-    fn fail(&mut self, at: u64, why: GivenUp) {
+impl ModelDelivery {
+    fn fail(&mut self, at: u64, why: DeadLetterReason) {
         let back_off = self.policy.backoff_ms << self.attempts.saturating_sub(1);
         let last = self.attempts == self.policy.max_attempts;
         self.state = if last { State::Over(why) } else { State::BackOff { until: at + back_off } };
     }
 
-    fn pass(&mut self, now: u64) {
+    fn advance_to(&mut self, now: u64) {
         if let State::InFlight { until } = self.state
             && until <= now
         {
-            self.fail(until, GivenUp::NoAck);
+            self.fail(until, DeadLetterReason::NoAck);
         }
         if self.expires_at.is_some_and(|at| at <= now) {
-            self.state = State::Over(GivenUp::Expired);
+            self.state = State::Over(DeadLetterReason::Expired);
         }
     }
 
-    fn begin(&mut self, now: u64) -> Option<Attempt> {
-        self.pass(now);
+    fn begin_attempt(&mut self, now: u64) -> Option<Attempt> {
+        self.advance_to(now);
         let again = self.attempts > 0;
         match self.state {
             State::Over(_) => return None,
@@ -349,12 +362,12 @@ impl Modelled {
     }
 
     /// Returns whether anything has changed.
-    fn refuse(&mut self, retryable: bool, now: u64) -> bool {
-        self.pass(now);
+    fn apply_nack(&mut self, retryable: bool, now: u64) -> bool {
+        self.advance_to(now);
         match self.state {
             State::Over(_) => return false,
-            _ if !retryable => self.state = State::Over(GivenUp::Nacked),
-            State::InFlight { .. } => self.fail(now, GivenUp::Nacked),
+            _ if !retryable => self.state = State::Over(DeadLetterReason::Nacked),
+            State::InFlight { .. } => self.fail(now, DeadLetterReason::Nacked),
             State::Waits | State::BackOff { .. } => return false,
         }
         true
@@ -362,21 +375,21 @@ impl Modelled {
 }
 
 impl Model {
-    fn put(&mut self, entry: Modelled) {
+    fn insert(&mut self, entry: ModelDelivery) {
         self.entries.retain(|other| other.key != entry.key);
         self.entries.push(entry);
         self.entries.sort_by_key(|entry| entry.key);
     }
 
-    fn take_out(&mut self, out: impl Fn(&Modelled) -> bool) -> Vec<Modelled> {
+    fn remove_matching(&mut self, out: impl Fn(&ModelDelivery) -> bool) -> Vec<ModelDelivery> {
         self.entries.extract_if(.., |entry| out(entry)).collect()
     }
 
     /// Takes the due deliveries, sorted by key.
-    fn due(&mut self) -> Vec<(PendingKey, Option<GivenUp>)> {
+    fn take_due(&mut self) -> Vec<(PendingKey, Option<DeadLetterReason>)> {
         let mut due = Vec::new();
         for entry in &mut self.entries {
-            entry.pass(self.now);
+            entry.advance_to(self.now);
             match entry.state {
                 State::Over(why) => due.push((entry.key, Some(why))),
                 State::BackOff { until } if until <= self.now => {
@@ -386,7 +399,7 @@ impl Model {
                 _ => {}
             }
         }
-        self.take_out(|entry| matches!(entry.state, State::Over(_)));
+        self.remove_matching(|entry| matches!(entry.state, State::Over(_)));
         due
     }
 }
@@ -411,7 +424,7 @@ enum Step {
     Pass(u64, bool),
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn step_strategy() -> impl Strategy<Value = Step> {
     let keys = || (1..12u64, 0..4u32).prop_map(|(sequence, subscription)| key(sequence, subscription));
     let policy = (1..4u32, 0..4u64, 1..5u64).prop_map(|(max_attempts, backoff_ms, ack_timeout_ms)| RetryPolicy {
         max_attempts,
@@ -435,13 +448,13 @@ fn steps() -> impl Strategy<Value = Step> {
 
 /// The implementation and the model, with the states that the last ack or nack replaced in each.
 #[derive(Default)]
-struct Pair {
+struct ModelComparison {
     real: Deliveries,
     model: Model,
-    before: (Vec<(PendingKey, Pending)>, Vec<Modelled>),
+    before: (Vec<(PendingKey, Pending)>, Vec<ModelDelivery>),
 }
 
-impl Pair {
+impl ModelComparison {
     fn step(&mut self, step: Step) {
         let now = self.model.now;
         match step {
@@ -449,30 +462,39 @@ impl Pair {
                 let expires_at = expires_in.map(|after| now + after);
                 let previous = key.sequence - 1;
                 self.real.track(key, Pending::new(&id.to_string(), policy, expires_at.map(Deadline), previous));
-                self.model.put(Modelled { key, id, policy, expires_at, previous, attempts: 0, state: State::Waits });
+                self.model.insert(ModelDelivery {
+                    key,
+                    id,
+                    policy,
+                    expires_at,
+                    previous,
+                    attempts: 0,
+                    state: State::Waits,
+                });
             }
-            Step::Begin(key) => self.begin(key),
+            Step::Begin(key) => self.begin_attempt(key),
             Step::Ack(id) => {
-                self.before = (self.real.acknowledge(&id.to_string()), self.model.take_out(|entry| entry.id == id));
-                self.compare_before();
+                self.before =
+                    (self.real.acknowledge(&id.to_string()), self.model.remove_matching(|entry| entry.id == id));
+                self.compare_previous_states();
             }
             Step::Nack(id, retryable) => {
                 let of_id = self.model.entries.iter_mut().filter(|entry| entry.id == id);
                 let refused = of_id.filter_map(|entry| {
                     let before = entry.clone();
-                    entry.refuse(retryable, now).then_some(before)
+                    entry.apply_nack(retryable, now).then_some(before)
                 });
                 self.before.1 = refused.collect();
                 self.before.0 = self.real.reject(&id.to_string(), &nack(retryable), Now(now));
-                self.compare_before();
+                self.compare_previous_states();
             }
-            Step::Undo => self.undo(),
+            Step::Undo => self.roll_back(),
             Step::Remove(key) => {
-                let (real, model) = (self.real.remove(key), self.model.take_out(|entry| entry.key == key));
+                let (real, model) = (self.real.remove(key), self.model.remove_matching(|entry| entry.key == key));
                 assert_eq!(real.is_some(), !model.is_empty());
             }
             Step::End(subscription) => {
-                let ended = self.model.take_out(|entry| entry.key.subscription == subscription);
+                let ended = self.model.remove_matching(|entry| entry.key.subscription == subscription);
                 let expected: Vec<_> = ended.iter().map(|entry| entry.key).collect();
                 assert_eq!(keys(&self.real.end_subscription(subscription, usize::MAX)), expected);
             }
@@ -481,43 +503,43 @@ impl Pair {
                 let page: Vec<_> = all.filter(|key| *key > after && key.sequence <= up_to).take(most).collect();
                 assert_eq!(self.real.page(after, up_to, most), page);
             }
-            Step::Pass(time, stream) => (0..=time).for_each(|_| self.pass(stream)),
+            Step::Pass(time, stream) => (0..=time).for_each(|_| self.advance_one_ms(stream)),
         }
     }
 
-    fn begin(&mut self, key: PendingKey) {
+    fn begin_attempt(&mut self, key: PendingKey) {
         let now = self.model.now;
         let entry = self.model.entries.iter_mut().find(|entry| entry.key == key);
-        assert_eq!(self.real.begin_attempt(key, Now(now), WALL), entry.and_then(|entry| entry.begin(now)));
+        assert_eq!(self.real.begin_attempt(key, Now(now), WALL), entry.and_then(|entry| entry.begin_attempt(now)));
     }
 
-    fn compare_before(&mut self) {
+    fn compare_previous_states(&mut self) {
         self.before.0.sort_by_key(|(key, _)| *key);
         assert_eq!(keys(&self.before.0), self.before.1.iter().map(|entry| entry.key).collect::<Vec<_>>());
     }
 
-    fn undo(&mut self) {
+    fn roll_back(&mut self) {
         let (real, model) = std::mem::take(&mut self.before);
         for (key, entry) in real {
             self.real.restore(key, entry, Now(self.model.now));
         }
         for mut entry in model {
             if entry.state == State::Waits {
-                entry.fail(self.model.now, GivenUp::NoAck);
+                entry.fail(self.model.now, DeadLetterReason::NoAck);
             }
-            self.model.put(entry);
+            self.model.insert(entry);
         }
     }
 
     /// Handles all due deliveries, then advances one millisecond.
-    fn pass(&mut self, stream: bool) {
-        let expected = self.model.due();
+    fn advance_one_ms(&mut self, stream: bool) {
+        let expected = self.model.take_due();
         let now = self.model.now;
         assert_eq!(self.real.next_at().is_some_and(|at| at.is_due(Now(now))), !expected.is_empty());
-        let mut due: Vec<_> = std::iter::from_fn(|| take(&mut self.real, now)).collect();
+        let mut due: Vec<_> = std::iter::from_fn(|| take_due_action(&mut self.real, now)).collect();
         due.sort_by_key(|(key, _)| *key);
         assert_eq!(due, expected, "at {now}");
-        due.into_iter().filter(|(_, dead)| stream && dead.is_none()).for_each(|(key, _)| self.begin(key));
+        due.into_iter().filter(|(_, dead)| stream && dead.is_none()).for_each(|(key, _)| self.begin_attempt(key));
         self.model.now += 1;
     }
 
@@ -537,8 +559,8 @@ impl Pair {
 
 proptest! {
     #[test]
-    fn deliveries_agree_with_the_model(steps in prop::collection::vec(steps(), 1..80)) {
-        let mut pair = Pair::default();
+    fn deliveries_agree_with_the_model(steps in prop::collection::vec(step_strategy(), 1..80)) {
+        let mut pair = ModelComparison::default();
         for step in steps {
             pair.step(step);
             pair.compare();

@@ -78,12 +78,12 @@ pub(super) struct QueueWorker {
 
 impl QueueWorker {
     /// Returns its failures in a row. One crash is not among them, because any deploy or outage causes that.
-    fn streak(&self) -> usize {
+    fn consecutive_failures(&self) -> usize {
         self.failed_tasks.len() + usize::from(self.crashes.saturating_sub(1))
     }
 
     pub(super) fn health(&self) -> WorkerHealth {
-        match (&self.missed, self.streak()) {
+        match (&self.missed, self.consecutive_failures()) {
             (Some(_), _) if self.has_missed_several => WorkerHealth::MissedSeveral,
             (Some(_), _) => WorkerHealth::MissedOne,
             (None, 0) => WorkerHealth::Healthy,
@@ -98,27 +98,28 @@ impl QueueWorker {
     }
 
     /// Counts the confirmed leases whose queue and risk match.
-    pub(super) fn count(&self, matches: impl Fn(u32, AttemptRisk) -> bool) -> usize {
+    pub(super) fn count_confirmed_leases(&self, matches: impl Fn(u32, AttemptRisk) -> bool) -> usize {
         self.held.iter().filter(|((queue, risk), _)| matches(*queue, *risk)).map(|(_, count)| count).sum()
     }
 
     /// Returns whether it holds fewer than `prefetch` tasks of a queue, and fewer than `total` of all queues.
     pub(super) fn has_credit(&self, subscription: u32, prefetch: usize, total: usize) -> bool {
         let total = if self.has_missed_several { 1 } else { total };
-        self.count(|_, _| true) < total && self.count(|queue, _| queue == subscription) < prefetch
+        self.count_confirmed_leases(|_, _| true) < total
+            && self.count_confirmed_leases(|queue, _| queue == subscription) < prefetch
     }
 
     /// Returns whether it has a slot for a suspect that has waited since the send order `since`. Newer tasks that have
     /// taken the slot do not count, because they must not cancel the suspect's reservation.
-    pub(super) fn has_slot_for(&self, suspect: PendingKey, since: u64, prefetch: usize) -> bool {
+    pub(super) fn has_slot_for_suspect(&self, suspect: PendingKey, since: u64, prefetch: usize) -> bool {
         let same_queue = self.leases.iter().filter(|(_, key)| key.subscription == suspect.subscription);
         let older = same_queue.filter(|(order, key)| key.sequence < suspect.sequence || *order < since);
         self.leases.len() < prefetch || older.count() < prefetch
     }
 
     /// Returns until when it leaves an attempt to healthier workers, or `None` if it does so until it recovers.
-    pub(super) fn penalty_ends(&self, risk: AttemptRisk) -> Option<Deadline> {
-        match self.streak().checked_sub(FAILURES_BEFORE_PAUSE).filter(|_| risk.is_retry || risk.is_last) {
+    pub(super) fn penalty_deadline(&self, risk: AttemptRisk) -> Option<Deadline> {
+        match self.consecutive_failures().checked_sub(FAILURES_BEFORE_PAUSE).filter(|_| risk.is_retry || risk.is_last) {
             _ if self.missed.is_some() || (risk.is_retry && risk.is_last) => None,
             Some(excess) => Some(self.failed_at?.after(Duration::from_secs(1 << excess.min(PAUSE_DOUBLINGS_MAX)))),
             None => Some(AT_ONCE),
@@ -127,7 +128,7 @@ impl QueueWorker {
 
     /// Returns when it can take an attempt without endangering a task, or `None` if it must answer first.
     /// `is_handover` is false if the worker itself still has the task's lease.
-    pub(super) fn danger_ends(
+    pub(super) fn earliest_safe_attempt_time(
         &self,
         risk: AttemptRisk,
         prefetch: usize,
@@ -142,10 +143,10 @@ impl QueueWorker {
         }
         let mut from = AT_ONCE;
         if prefetch == usize::MAX && is_handover {
-            from = self.at_risk_limit_ends()?;
+            from = self.next_risky_attempt_time()?;
         }
         if risk.is_last {
-            from = from.max(self.last_attempt_wait_ends(risk, prefetch, is_prefetch_doubted)?);
+            from = from.max(self.earliest_last_attempt_time(risk, prefetch, is_prefetch_doubted)?);
         }
         Some(from)
     }
@@ -155,8 +156,8 @@ impl QueueWorker {
     }
 
     /// Returns when it may hold another suspect or last attempt of a queue without `prefetch`.
-    fn at_risk_limit_ends(&self) -> Option<Deadline> {
-        match self.count(|_, held| held.is_at_risk()) {
+    fn next_risky_attempt_time(&self) -> Option<Deadline> {
+        match self.count_confirmed_leases(|_, held| held.is_at_risk()) {
             AT_RISK_MAX.. => None,
             AT_RISK_ON_PROBATION_MAX.. => self.probation_ends,
             _ => Some(AT_ONCE),
@@ -164,7 +165,7 @@ impl QueueWorker {
     }
 
     /// Returns from when it can be expected to start a last attempt.
-    fn last_attempt_wait_ends(
+    fn earliest_last_attempt_time(
         &self,
         risk: AttemptRisk,
         prefetch: usize,

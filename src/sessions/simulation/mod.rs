@@ -4,15 +4,15 @@
 //! | File | Contents |
 //! |---|---|
 //! | `world.rs`, `world/` | the random actions |
-//! | `listener.rs` | a client that parses a stream |
-//! | `model.rs`, `check.rs`, `deliveries.rs` | the record of requests and responses, and the checks on it |
+//! | `sse_client.rs` | a client that parses a stream |
+//! | `model.rs`, `log_checks.rs`, `delivery_checks.rs` | the record of requests and responses, and the checks on it |
 //!
 //! A failing run names its seed; `AEP_SIMULATION_SEED=17 cargo test sessions::simulation` runs that one alone.
 
-mod check;
-mod deliveries;
-mod listener;
+mod delivery_checks;
+mod log_checks;
 mod model;
+mod sse_client;
 mod world;
 
 use std::cell::RefCell;
@@ -24,7 +24,7 @@ use world::World;
 
 use super::Sessions;
 use super::event::TypeRule;
-use super::recovery::recover_at;
+use super::recovery::recover_with_state;
 use super::shared::SessionsShared;
 use crate::base::time::Now;
 use crate::engine::service::CoreId;
@@ -33,37 +33,37 @@ use crate::ops::metrics::Metrics;
 use crate::protocol::moment::Moment;
 use crate::protocol::owners::Owners;
 use crate::protocol::principal::TokenLapse;
-use crate::protocol::simulation::each_seed;
-use crate::protocol::simulation::machine::Machine;
-use crate::store::{Recovered, SteppedStore};
+use crate::protocol::simulation::for_each_seed;
+use crate::protocol::simulation::machine::SimEngine;
+use crate::store::{RecoveredSessions, SteppedStore};
 
 const SEEDS: u64 = 240;
 const STEPS: usize = 400;
 
 /// Starts a simulated process that recovers from `store`.
-fn begin(
+fn start_process(
     keys: (u64, u64),
     cores: usize,
     limits: &Limits,
     store: &SteppedStore,
-    recovered: Recovered,
+    recovered: RecoveredSessions,
     time: SystemTime,
-) -> Machine<Sessions> {
+) -> SimEngine<Sessions> {
     let mut shared = SessionsShared::new(limits.clone(), TypeRule::Standard, cores, Metrics::new(cores));
     shared.owners = Owners::with_keys(cores, keys);
     let shared = Arc::new(shared);
     let core = |core| Sessions::new(core, Arc::clone(&shared), store.handle());
     let mut sessions: Vec<Sessions> = (0..).map(CoreId).take(cores).map(core).collect();
     let at = Moment { now: Now(0), time };
-    recover_at(|take| store.each_pending(take), recovered, store.state(), &mut sessions, at).unwrap();
+    recover_with_state(|take| store.for_each_pending(take), recovered, store.load_state(), &mut sessions, at).unwrap();
     let sessions = RefCell::new(sessions.into_iter());
-    let mut machine = Machine::new(cores, limits, |_| {}, |_| sessions.borrow_mut().next().unwrap());
+    let mut machine = SimEngine::new(cores, limits, |_| {}, |_| sessions.borrow_mut().next().unwrap());
     machine.cores.iter_mut().for_each(|core| core.out.time_of_day = time);
     machine
 }
 
 fn run_seeds(seeds: u64, run: fn(&mut World)) {
-    each_seed(seeds, |seed| {
+    for_each_seed(seeds, |seed| {
         let mut world = World::new(seed);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut world))) {
             let cores = world.machine.cores.len();
@@ -81,9 +81,9 @@ fn guarantees_hold_across_restarts() {
             world.restart();
         }
         (0..STEPS / 4).for_each(|_| world.step());
-        world.settle();
-        world.check();
-        world.end_all();
+        world.finish_all_work();
+        world.check_logs_and_streams();
+        world.end_all_sessions();
     });
 }
 
@@ -91,9 +91,9 @@ fn guarantees_hold_across_restarts() {
 fn guarantees_hold_for_random_clients() {
     run_seeds(SEEDS, |world| {
         (0..STEPS).for_each(|_| world.step());
-        world.settle();
-        world.check();
-        world.end_all();
+        world.finish_all_work();
+        world.check_logs_and_streams();
+        world.end_all_sessions();
     });
 }
 
@@ -101,7 +101,7 @@ fn guarantees_hold_for_random_clients() {
 fn slow_and_shared_workers_with_long_absences_get_no_dead_letters() {
     run_seeds(SEEDS / 5, |world| {
         world.work_through_a_backlog();
-        world.end_all();
+        world.end_all_sessions();
     });
 }
 
@@ -121,26 +121,26 @@ fn post_reports_the_events_of_an_early_commit_that_failed() {
 }
 
 #[test]
-fn dismissed_worker_keeps_its_lease_and_uses_no_attempt() {
-    run_seeds(SEEDS / 16, |world| world.dismiss_a_busy_worker(None));
+fn worker_disconnected_by_the_relay_keeps_its_lease_and_uses_no_attempt() {
+    run_seeds(SEEDS / 16, |world| world.disconnect_a_busy_worker(None));
 }
 
 #[test]
 fn worker_whose_token_expires_keeps_its_lease_and_uses_no_attempt() {
-    run_seeds(SEEDS / 16, |world| world.dismiss_a_busy_worker(Some(TokenLapse::Expired)));
+    run_seeds(SEEDS / 16, |world| world.disconnect_a_busy_worker(Some(TokenLapse::Expired)));
 }
 
 #[test]
-fn frozen_worker_loses_its_stream_and_no_task() {
+fn frozen_worker_is_disconnected_and_no_task_is_lost() {
     run_seeds(SEEDS / 16, World::freeze_the_only_worker);
 }
 
 #[test]
-fn random_fleets_keep_the_five_scheduling_rules() {
+fn random_fleets_obey_the_five_scheduling_rules() {
     run_seeds(SEEDS / 2, |world| world.check_scheduling_rules(true));
 }
 
 #[test]
-fn random_fleets_on_unnamed_queues_keep_the_five_scheduling_rules() {
+fn random_fleets_on_unnamed_queues_obey_the_five_scheduling_rules() {
     run_seeds(SEEDS / 2, |world| world.check_scheduling_rules(false));
 }

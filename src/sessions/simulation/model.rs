@@ -2,7 +2,7 @@
 //!
 //! Times are milliseconds since the run began. No request starts in the same millisecond as a response.
 
-use super::listener::Place;
+use super::sse_client::ParsedCursor;
 use crate::store::DeadLetterRow;
 
 /// The outcome of a posted event, as its client sees it.
@@ -20,7 +20,7 @@ pub(super) enum PostOutcome {
 
 /// A posted event. Its id is `e` and its index.
 #[derive(Debug)]
-pub(super) struct Sent {
+pub(super) struct PostedEvent {
     pub(super) session: usize,
     pub(super) kind: &'static str,
     pub(super) begun: u64,
@@ -32,14 +32,14 @@ pub(super) struct Sent {
     pub(super) has_overflowed: bool,
 }
 
-impl Sent {
+impl PostedEvent {
     pub(super) fn is_logged(&self) -> bool {
         self.is_trackable() || self.kind == "session.closed"
     }
 
     /// Returns whether the response guarantees that the event is logged. A subscription request is confirmed on the
     /// stream instead, and `session.closed` is routed only after the session has ended.
-    pub(super) fn is_promised(&self) -> bool {
+    pub(super) fn is_guaranteed_logged(&self) -> bool {
         self.outcome == PostOutcome::Accepted && !["subscription.requested", "session.closed"].contains(&self.kind)
     }
 
@@ -67,14 +67,14 @@ impl SimulatedSession {
         self.name == "local"
     }
 
-    pub(super) fn query(&self) -> String {
+    pub(super) fn query_string(&self) -> String {
         let tenant = self.tenant.map_or(String::new(), |tenant| format!("&tenant_id={tenant}"));
         format!("session_id={}{tenant}", self.name)
     }
 }
 
 /// Returns the index of the posted event with this id.
-pub(super) fn number(id: &str) -> Option<usize> {
+pub(super) fn event_index_from_id(id: &str) -> Option<usize> {
     id.strip_prefix('e')?.parse().ok()
 }
 
@@ -88,10 +88,10 @@ pub(super) struct Subscription {
     /// Whether it is shared or has `max_in_flight`, so that its events do not follow the log.
     pub(super) is_queued: bool,
     /// Its `from_cursor`.
-    pub(super) after: Option<Place>,
+    pub(super) after: Option<ParsedCursor>,
     /// Its id, from `subscription.created`. `created` is that event's cursor.
     pub(super) id: Option<String>,
-    pub(super) created: Option<Place>,
+    pub(super) created: Option<ParsedCursor>,
     /// The event that cancelled it.
     pub(super) cancelled: Option<usize>,
 }

@@ -1,31 +1,31 @@
 //! The state and random steps of a run: a few sessions of two tenants and of none, their clients, and a store that runs
 //! at random times.
 
-mod answers;
-mod end;
 mod failed_commit;
 mod fleet;
-mod process;
 mod requests;
-mod rules;
-mod scripts;
-mod watching;
+mod responses;
+mod restarts;
+mod scheduling_rules;
+mod scripted_fleets;
+mod stream_clients;
+mod teardown;
 mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use super::begin;
-use super::listener::{Listener, Place};
-use super::model::{Reply, Sent, SimulatedSession, Subscription};
+use super::model::{PostedEvent, Reply, SimulatedSession, Subscription};
+use super::sse_client::{ParsedCursor, SseClient};
+use super::start_process;
 use crate::engine::service::Admits;
 use crate::limits::Limits;
-use crate::protocol::simulation::machine::{Machine, SimConn};
+use crate::protocol::simulation::machine::{SimConn, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::Sessions;
 use crate::sessions::mail::SessionMail;
-use crate::store::{Recovered, SteppedStore};
+use crate::store::{RecoveredSessions, SteppedStore};
 
 /// The wall clock when a run begins.
 pub(super) const WALL_MS: u64 = 1_800_000_000_000;
@@ -41,7 +41,7 @@ struct Post {
 
 /// An entry of a session's log, as streams received it.
 #[derive(Debug, Clone)]
-pub(super) struct Logged {
+pub(super) struct ReceivedLogEntry {
     pub(super) id: String,
     pub(super) kind: String,
     /// Its `session_id`, which only the relay's own events have.
@@ -51,7 +51,7 @@ pub(super) struct Logged {
 }
 
 pub(super) struct World {
-    pub(super) machine: Machine<Sessions>,
+    pub(super) machine: SimEngine<Sessions>,
     pub(super) random: Random,
     pub(super) store: SteppedStore,
     /// Each session has exactly one stream, which is never slow, so every due attempt is sent.
@@ -66,18 +66,18 @@ pub(super) struct World {
     /// When the current process started.
     pub(super) began: u64,
     pub(super) sessions: Vec<SimulatedSession>,
-    pub(super) sent: Vec<Sent>,
+    pub(super) sent: Vec<PostedEvent>,
     pub(super) subscriptions: Vec<Subscription>,
-    pub(super) listeners: Vec<Listener>,
+    pub(super) listeners: Vec<SseClient>,
     /// Events whose dead letters may have been redriven.
     pub(super) redriven: BTreeSet<usize>,
     /// The ids of the dead letters whose redrive got 202.
     removed_letters: BTreeSet<String>,
     /// By session.
-    pub(super) logs: Vec<BTreeMap<Place, Logged>>,
+    pub(super) logs: Vec<BTreeMap<ParsedCursor, ReceivedLogEntry>>,
     posts: Vec<Post>,
     /// Disconnected listeners.
-    pub(super) gone: Vec<Listener>,
+    pub(super) gone: Vec<SseClient>,
     /// Planned and posted acks and nacks.
     pub(super) replies: Vec<Reply>,
 }
@@ -88,11 +88,11 @@ impl World {
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
         let (has_large_logs, has_short_timeouts) = (random.chance(2, 3), random.chance(1, 4));
         let is_steady = !has_short_timeouts && random.chance(1, 4);
-        let limits = limits(&mut random, has_large_logs, has_short_timeouts);
+        let limits = random_limits(&mut random, has_large_logs, has_short_timeouts);
         let store = SteppedStore::new();
-        let nothing = Recovered { sessions: Vec::new(), subscriptions: Vec::new() };
+        let nothing = RecoveredSessions { sessions: Vec::new(), subscriptions: Vec::new() };
         let keys = (random.next(), random.next());
-        let machine = begin(keys, cores, &limits, &store, nothing, at(0));
+        let machine = start_process(keys, cores, &limits, &store, nothing, wall_time(0));
         let named = [("s0", Some("a")), ("s1", Some("a")), ("s2", Some("b")), ("s3", None), ("local", None)];
         let sessions = named.map(|(name, tenant)| SimulatedSession::new(name.to_owned(), tenant));
         let mut world = Self {
@@ -118,11 +118,11 @@ impl World {
         };
         if is_steady {
             for session in 0..world.sessions.len() {
-                world.listen(session, None);
+                world.open_session_stream(session, None);
                 let at = world.listeners[session].at;
                 world.machine.socket(at).unwrap().unbounded = true;
             }
-            world.rest();
+            world.run_until_idle();
         }
         world
     }
@@ -132,37 +132,37 @@ impl World {
         match self.random.below(40) {
             0..=3 => self.post_events(),
             4 => self.subscribe(),
-            5 => self.cancel(),
-            6..=8 => self.reply(),
-            9 | 10 if !self.is_steady => self.watch(),
-            11 if !self.is_steady => self.leave(),
-            12 | 13 if !self.is_steady => self.move_window(),
-            14..=17 => self.work_on_store(),
+            5 => self.cancel_subscription(),
+            6..=8 => self.post_planned_replies(),
+            9 | 10 if !self.is_steady => self.open_random_stream(),
+            11 if !self.is_steady => self.end_random_stream(),
+            12 | 13 if !self.is_steady => self.randomize_socket_window(),
+            14..=17 => self.step_store_randomly(),
             18 => self.clock += self.random.below(400),
-            19 if self.random.chance(1, 6) => self.renew(),
+            19 if self.random.chance(1, 6) => self.replace_session(),
             20 if self.random.chance(1, 6) => self.redrive(),
             21 if self.has_short_timeouts && self.random.chance(1, 4) => self.disconnect_all_and_wait(),
             _ => {
                 let core = self.random.index(self.machine.cores.len());
-                self.turn(core);
+                self.run_core_iteration(core);
             }
         }
         self.receive_all();
     }
 
-    fn turn(&mut self, core: usize) {
-        self.wake(core);
-        let (admits, room) = (self.admits(), self.admits());
+    fn run_core_iteration(&mut self, core: usize) {
+        self.advance_core_clock(core);
+        let (admits, room) = (self.random_backpressure(), self.random_backpressure());
         let out = &mut self.machine.cores[core].out;
         (out.admits, out.ingest_room) = (admits, room);
-        self.machine.turn_under_load(core, &mut self.random);
+        self.machine.run_iteration_under_load(core, &mut self.random);
         self.clock = self.clock.max(self.began + self.machine.cores[core].out.now.0);
     }
 
     /// Advances a core's clock to the run's clock.
-    fn wake(&mut self, core: usize) {
+    fn advance_core_clock(&mut self, core: usize) {
         let out = &mut self.machine.cores[core].out;
-        out.pass(self.clock.saturating_sub(self.began + out.now.0));
+        out.advance_time(self.clock.saturating_sub(self.began + out.now.0));
     }
 
     /// Advances the run's clock past that of every core.
@@ -172,7 +172,7 @@ impl World {
     }
 
     /// Draws a backpressure level, usually none.
-    fn admits(&mut self) -> Admits {
+    fn random_backpressure(&mut self) -> Admits {
         match self.random.below(10) {
             0 => Admits::Nothing,
             1 => Admits::Little,
@@ -182,18 +182,18 @@ impl World {
 
     fn connect(&mut self, ask: SimRequest) -> SimConn {
         let core = self.random.index(self.machine.cores.len());
-        self.wake(core);
+        self.advance_core_clock(core);
         self.machine.connect(core, ask)
     }
 
     /// Picks a session that is open or may be opened.
-    fn any_session(&mut self) -> usize {
+    fn pick_session(&mut self) -> usize {
         let open = self.open_sessions();
         self.random.pick(&open)
     }
 
     /// Returns whether a session may have been closed or timed out.
-    pub(super) fn may_end(&self, session: usize) -> bool {
+    pub(super) fn may_have_ended(&self, session: usize) -> bool {
         self.has_short_timeouts || self.sessions[session].closed.is_some()
     }
 
@@ -203,12 +203,12 @@ impl World {
     }
 
     /// Closes a session, and adds a new one in its place.
-    fn renew(&mut self) {
+    fn replace_session(&mut self) {
         if self.is_steady || self.sessions.len() >= 12 {
             return;
         }
-        let session = self.any_session();
-        self.close(session);
+        let session = self.pick_session();
+        self.close_session(session);
         if !self.sessions[session].is_local() {
             let (name, tenant) = (format!("s{}", self.sessions.len()), self.sessions[session].tenant);
             self.sessions.push(SimulatedSession::new(name, tenant));
@@ -216,10 +216,10 @@ impl World {
         }
     }
 
-    fn work_on_store(&mut self) {
+    fn step_store_randomly(&mut self) {
         if self.random.chance(1, 12) {
             let fails = self.random.chance(1, 3);
-            self.store.fail(fails);
+            self.store.set_failing(fails);
         }
         let store_requests = self.random.index(8);
         self.step_store(store_requests);
@@ -229,21 +229,21 @@ impl World {
     pub(super) fn restart(&mut self) {
         self.is_steady = false;
         if self.random.chance(1, 3) {
-            self.stop();
+            self.drain_and_restart();
         } else {
-            self.crash();
+            self.crash_and_restart();
         }
     }
 
     fn step_store(&mut self, store_requests: usize) {
         for (core, answer) in self.store.step(store_requests) {
-            self.machine.post(usize::from(core.0), 1, SessionMail::Store(answer));
+            self.machine.post_from_background(usize::from(core.0), 1, SessionMail::Store(answer));
         }
     }
 }
 
 /// Draws small limits and short timeouts.
-fn limits(random: &mut Random, has_large_logs: bool, has_short_timeouts: bool) -> Limits {
+fn random_limits(random: &mut Random, has_large_logs: bool, has_short_timeouts: bool) -> Limits {
     Limits {
         write_queue_bytes_max: 2_000 + random.index(20_000),
         session_pending_max: if random.chance(1, 4) { 2 + random.index(10) } else { 100_000 },
@@ -257,6 +257,6 @@ fn limits(random: &mut Random, has_large_logs: bool, has_short_timeouts: bool) -
 }
 
 /// Converts the run's clock to wall-clock time.
-fn at(clock: u64) -> SystemTime {
+fn wall_time(clock: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(WALL_MS + clock)
 }

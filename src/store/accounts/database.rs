@@ -11,8 +11,8 @@ use super::AccountsLimits;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::jwt::{JwtCheck, JwtDetails};
 use super::policy::VersionPolicy;
-use super::question::{AccountAnswer, AccountFault, AccountQuestion, RegistrationFacts};
-use super::rows::{DeviceNote, DeviceRow, Presence};
+use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, RegistrationFacts};
+use super::rows::{DeviceRow, DeviceStateChange, Presence};
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
 use crate::ops::clock;
@@ -55,14 +55,14 @@ impl AccountsDatabase {
         Self { is_standby: true, ..self }
     }
 
-    pub(super) fn check_jwts_with(&mut self, check: JwtCheck) {
+    pub(super) fn set_jwt_check(&mut self, check: JwtCheck) {
         self.jwt_check = check;
     }
 
     /// Migrates the tables to the newest schema.
     pub(super) fn migrate(&mut self) -> SqlResult<()> {
         // A current schema needs no DDL, so a role without the CREATE privilege can use it.
-        let has_tables = match self.number(statements::SCHEMA_STEPS, &[]) {
+        let has_tables = match self.query_integer(statements::SCHEMA_STEPS, &[]) {
             Ok(schema) if schema == statements::MIGRATIONS.len() as i64 => return Ok(()),
             Err(error @ SqlError::Unreachable(_)) => return Err(error),
             schema => schema.is_ok(),
@@ -79,11 +79,11 @@ impl AccountsDatabase {
 
     /// Returns whether the tables exist and have an earlier schema.
     pub(super) fn is_outdated(&mut self) -> bool {
-        self.number(statements::SCHEMA_STEPS, &[]).and_then(needs_migration) == Ok(true)
+        self.query_integer(statements::SCHEMA_STEPS, &[]).and_then(needs_migration) == Ok(true)
     }
 
     /// Logs the privileges and settings that make some operations fail or that endanger the data.
-    pub(super) fn log_findings(&mut self) {
+    pub(super) fn log_configuration_warnings(&mut self) {
         // If the database has just failed, the next operation reports that.
         let DatabaseFindings { errors, warnings } = self.sql.inspect().unwrap_or_default();
         errors.iter().chain(&warnings).for_each(|finding| warn!("in the account database, {finding}"));
@@ -95,7 +95,7 @@ impl AccountsDatabase {
             if !has_tables {
                 accounts.sql.run_all(statements::SCHEMA)?;
             }
-            let schema = accounts.number(statements::SCHEMA_STEPS, &[])?;
+            let schema = accounts.query_integer(statements::SCHEMA_STEPS, &[])?;
             if !needs_migration(schema)? {
                 return Ok(());
             }
@@ -115,13 +115,13 @@ impl AccountsDatabase {
     }
 
     /// Migrates the schema and marks all devices offline. Returns the number of the newest revocation.
-    pub(super) fn begin(&mut self) -> SqlResult<i64> {
+    pub(super) fn initialize(&mut self) -> SqlResult<i64> {
         self.migrate()?;
         self.transaction(|accounts| {
             if !accounts.is_standby {
                 accounts.sql.run(statements::ALL_OFFLINE, &[])?;
             }
-            accounts.number(statements::REVOCATIONS, &[])
+            accounts.query_integer(statements::REVOCATIONS, &[])
         })
     }
 
@@ -138,95 +138,110 @@ impl AccountsDatabase {
     }
 
     /// Runs a statement and returns its first row.
-    fn row(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Option<SqlRow>> {
+    fn query_row(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Option<SqlRow>> {
         Ok(self.sql.run(statement, values)?.into_iter().next())
     }
 
     /// Runs a statement and returns its first value, or 0 if there is no row.
-    fn number(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<i64> {
-        self.row(statement, values)?.map_or(Ok(0), |mut row| row.next(SqlValue::integer))
+    fn query_integer(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<i64> {
+        self.query_row(statement, values)?.map_or(Ok(0), |mut row| row.next(SqlValue::integer))
     }
 
     /// Runs a query.
-    pub(super) fn answer(&mut self, question: &AccountQuestion) -> SqlResult<AccountAnswer> {
-        self.answer_with(question, &JwtDetails::default())
+    pub(super) fn run_query(&mut self, question: &AccountQuery) -> SqlResult<AccountQueryResult> {
+        self.run_query_with_jwt(question, &JwtDetails::default())
     }
 
-    /// Runs a query. `jwt` describes the token of an [`AccountQuestion::SignIn`].
-    pub(super) fn answer_with(&mut self, question: &AccountQuestion, jwt: &JwtDetails) -> SqlResult<AccountAnswer> {
+    /// Runs a query. `jwt` describes the token of an [`AccountQuery::SignIn`].
+    pub(super) fn run_query_with_jwt(
+        &mut self,
+        question: &AccountQuery,
+        jwt: &JwtDetails,
+    ) -> SqlResult<AccountQueryResult> {
         Ok(match question {
-            AccountQuestion::Bearer(hash) => AccountAnswer::Bearer(self.authenticate(hash)?),
-            AccountQuestion::Registration { credential, device } => {
+            AccountQuery::Bearer(hash) => AccountQueryResult::Bearer(self.authenticate(hash)?),
+            AccountQuery::Registration { credential, device } => {
                 let found = Ok(self.look_up_registration(*credential, *device)?);
-                AccountAnswer::Registration(RegistrationFacts { floor: self.policy.floor(), found })
+                AccountQueryResult::Registration(RegistrationFacts { floor: self.policy.minimum_version(), found })
             }
-            AccountQuestion::SignIn { account, credential, expires_ms } => {
-                AccountAnswer::Bearer(self.sign_in(account, *credential, *expires_ms, jwt)?)
+            AccountQuery::SignIn { account, credential, expires_ms } => {
+                AccountQueryResult::Bearer(self.sign_in(account, *credential, *expires_ms, jwt)?)
             }
-            AccountQuestion::Devices(user) => AccountAnswer::Devices(self.devices(*user)?),
-            AccountQuestion::SaveDevice { user, device, kind, name } => {
-                self.save_device(*user, *device, *kind, name)?
-            }
-            AccountQuestion::ChangeDevice { user, device, name, relay_enabled } => {
+            AccountQuery::Devices(user) => AccountQueryResult::Devices(self.devices(*user)?),
+            AccountQuery::SaveDevice { user, device, kind, name } => self.save_device(*user, *device, *kind, name)?,
+            AccountQuery::ChangeDevice { user, device, name, relay_enabled } => {
                 let values = values![name.as_deref(), *relay_enabled, device.0, user.0];
-                let changed = self.row(statements::CHANGE_DEVICE, values)?;
-                AccountAnswer::Changed(changed.map(|mut row| devices::device_row(&mut row)).transpose()?)
+                let changed = self.query_row(statements::CHANGE_DEVICE, values)?;
+                AccountQueryResult::Changed(changed.map(|mut row| devices::read_device_row(&mut row)).transpose()?)
             }
-            AccountQuestion::ForgetDevice { user, device } => {
-                AccountAnswer::Found(self.delete_device(*user, *device, None)?)
+            AccountQuery::ForgetDevice { user, device } => {
+                AccountQueryResult::Found(self.delete_device(*user, *device, None)?)
             }
-            AccountQuestion::SavePushToken { user, device, token } => {
-                AccountAnswer::Found(self.save_push_token(*user, *device, token)?)
+            AccountQuery::SavePushToken { user, device, token } => {
+                AccountQueryResult::Found(self.save_push_token(*user, *device, token)?)
             }
-            AccountQuestion::PushTokens(user) => AccountAnswer::PushTokens(self.push_tokens(*user)?),
-            AccountQuestion::Note { user, device, note } => AccountAnswer::Found(self.save_note(*user, *device, note)?),
-            AccountQuestion::Revoke(credential) => AccountAnswer::Found(self.log_out(*credential)?),
-            AccountQuestion::AllOffline => {
+            AccountQuery::PushTokens(user) => AccountQueryResult::PushTokens(self.push_tokens(*user)?),
+            AccountQuery::Note { user, device, note } => {
+                AccountQueryResult::Found(self.save_state_change(*user, *device, note)?)
+            }
+            AccountQuery::Revoke(credential) => AccountQueryResult::Found(self.log_out(*credential)?),
+            AccountQuery::AllOffline => {
                 self.sql.run(statements::ALL_OFFLINE, &[])?;
-                AccountAnswer::Found(true)
+                AccountQueryResult::Found(true)
             }
-            AccountQuestion::WithCredential(credential, question) => self.answer_for(*credential, question)?,
+            AccountQuery::WithCredential(credential, question) => {
+                self.run_query_for_credential(*credential, question)?
+            }
         })
     }
 
     /// Runs a query on behalf of a credential, and records which device uses that credential.
-    fn answer_for(&mut self, credential: CredentialId, question: &AccountQuestion) -> SqlResult<AccountAnswer> {
+    fn run_query_for_credential(
+        &mut self,
+        credential: CredentialId,
+        question: &AccountQuery,
+    ) -> SqlResult<AccountQueryResult> {
         let device = match question {
-            AccountQuestion::ForgetDevice { user, device } => {
-                return self.delete_device(*user, *device, Some(credential)).map(AccountAnswer::Found);
+            AccountQuery::ForgetDevice { user, device } => {
+                return self.delete_device(*user, *device, Some(credential)).map(AccountQueryResult::Found);
             }
-            AccountQuestion::SaveDevice { device, .. } | AccountQuestion::SavePushToken { device, .. } => {
-                let found = self.row(statements::PREDATES_DELETION, values![device.0, credential.0, now_ms()])?;
-                let Some(mut found) = found else { return Ok(AccountAnswer::Bearer(None)) };
+            AccountQuery::SaveDevice { device, .. } | AccountQuery::SavePushToken { device, .. } => {
+                let found = self.query_row(statements::PREDATES_DELETION, values![device.0, credential.0, now_ms()])?;
+                let Some(mut found) = found else { return Ok(AccountQueryResult::Bearer(None)) };
                 if found.next(SqlValue::boolean)? {
                     let why = "this device was deleted; use a token or key that was issued after the deletion";
-                    let is_save = matches!(question, AccountQuestion::SaveDevice { .. });
-                    return Ok(if is_save { AccountAnswer::Conflict(why) } else { AccountAnswer::Found(false) });
+                    let is_save = matches!(question, AccountQuery::SaveDevice { .. });
+                    return Ok(if is_save {
+                        AccountQueryResult::Conflict(why)
+                    } else {
+                        AccountQueryResult::Found(false)
+                    });
                 }
                 device
             }
-            AccountQuestion::Note { device, note: DeviceNote::Presence(Presence::Connected, _), .. } => device,
-            _ => return self.answer(question),
+            AccountQuery::Note { device, note: DeviceStateChange::Presence(Presence::Connected, _), .. } => device,
+            _ => return self.run_query(question),
         };
-        let answer = self.answer(question)?;
-        if matches!(answer, AccountAnswer::Saved(..) | AccountAnswer::Found(true)) {
+        let answer = self.run_query(question)?;
+        if matches!(answer, AccountQueryResult::Saved(..) | AccountQueryResult::Found(true)) {
             self.sql.run(statements::ADD_USE, values![device.0, credential.0])?;
         }
         // Any device may rename a phone, so only a connection or a new push token shows which credential the phone
         // holds.
-        if answer == AccountAnswer::Found(true) {
+        if answer == AccountQueryResult::Found(true) {
             self.sql.run(statements::BIND_PUSH_TOKEN, values![credential.0, device.0])?;
         }
         Ok(answer)
     }
 
     /// Returns the result for a query that failed.
-    pub(super) fn refusal(&self, question: &AccountQuestion, fault: AccountFault) -> AccountAnswer {
+    pub(super) fn failure_result(&self, question: &AccountQuery, fault: AccountQueryError) -> AccountQueryResult {
         match question {
-            AccountQuestion::Registration { .. } => {
-                AccountAnswer::Registration(RegistrationFacts { floor: self.policy.floor(), found: Err(fault) })
-            }
-            _ => AccountAnswer::Failed(fault),
+            AccountQuery::Registration { .. } => AccountQueryResult::Registration(RegistrationFacts {
+                floor: self.policy.minimum_version(),
+                found: Err(fault),
+            }),
+            _ => AccountQueryResult::Failed(fault),
         }
     }
 
@@ -236,12 +251,14 @@ impl AccountsDatabase {
     /// The query failed.
     pub fn devices(&mut self, user: UserId) -> Result<Vec<DeviceRow>, SqlError> {
         let rows = self.sql.run(statements::DEVICES, values![user.0])?;
-        rows.into_iter().map(|mut row| devices::device_row(&mut row)).collect()
+        rows.into_iter().map(|mut row| devices::read_device_row(&mut row)).collect()
     }
 
     /// Finds a device in any account, even if it is deleted.
-    pub(super) fn device(&mut self, device: DeviceId) -> SqlResult<Option<DeviceRow>> {
-        self.row(statements::DEVICE, values![device.0])?.map(|mut row| devices::device_row(&mut row)).transpose()
+    pub(super) fn find_device(&mut self, device: DeviceId) -> SqlResult<Option<DeviceRow>> {
+        self.query_row(statements::DEVICE, values![device.0])?
+            .map(|mut row| devices::read_device_row(&mut row))
+            .transpose()
     }
 
     /// Returns the credentials that the last transaction revoked, once.
@@ -251,8 +268,8 @@ impl AccountsDatabase {
 
     /// Returns the number of the newest revocation, as the primary server has it.
     pub(super) fn last_revocation(&mut self) -> SqlResult<i64> {
-        self.sql.follow_primary()?;
-        self.number(statements::REVOCATIONS, &[])
+        self.sql.reconnect_if_read_only()?;
+        self.query_integer(statements::REVOCATIONS, &[])
     }
 
     /// Closes the database, leaving SQLite's data in a single file.
@@ -261,7 +278,7 @@ impl AccountsDatabase {
     }
 
     /// Lists the revocations after `number`, with their numbers.
-    pub(super) fn revoked_after(&mut self, number: i64) -> SqlResult<Vec<(i64, UserId, CredentialId)>> {
+    pub(super) fn list_revocations_after(&mut self, number: i64) -> SqlResult<Vec<(i64, UserId, CredentialId)>> {
         let rows = self.sql.run(statements::REVOKED, values![number])?;
         let revoked = |mut row: SqlRow| {
             let number = row.next(SqlValue::integer)?;

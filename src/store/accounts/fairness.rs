@@ -8,7 +8,7 @@ use uuid::Uuid;
 ///
 /// A single tenant can take four fifths. Each further busy tenant lowers the limit for all of them, so capacity
 /// remains for tenants that hold little.
-pub(crate) const fn is_within_share(held: usize, free: usize) -> bool {
+pub(crate) const fn is_within_fair_share(held: usize, free: usize) -> bool {
     held < free.saturating_mul(4)
 }
 
@@ -42,10 +42,10 @@ impl<T> FairQueue<T> {
     pub(crate) fn push(&mut self, tenant: Uuid, item: T, weight: usize) {
         self.next_turn += 1;
         let empty = TenantQueue { items: VecDeque::new(), weight: 0, turn: self.next_turn };
-        let mut queue = self.detach(tenant).unwrap_or(empty);
+        let mut queue = self.take_tenant_queue(tenant).unwrap_or(empty);
         queue.items.push_back((item, weight));
         queue.weight += weight;
-        self.attach(tenant, queue);
+        self.insert_tenant_queue(tenant, queue);
     }
 
     /// Removes the next item.
@@ -63,12 +63,16 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes the first item of the heaviest tenant if the total weight exceeds `weight_max`.
-    pub(crate) fn evict_above(&mut self, weight_max: usize) -> Option<T> {
-        self.evict_preferring(weight_max, |_| true)
+    pub(crate) fn evict_if_over_limit(&mut self, weight_max: usize) -> Option<T> {
+        self.evict_expendable_first(weight_max, |_| true)
     }
 
-    /// Like [`evict_above`](Self::evict_above), but removes the tenant's first expendable item, if it has one.
-    pub(crate) fn evict_preferring(&mut self, weight_max: usize, is_expendable: impl Fn(&T) -> bool) -> Option<T> {
+    /// Like [`evict_above`](Self::evict_if_over_limit), but removes the tenant's first expendable item, if it has one.
+    pub(crate) fn evict_expendable_first(
+        &mut self,
+        weight_max: usize,
+        is_expendable: impl Fn(&T) -> bool,
+    ) -> Option<T> {
         let (_, turn) = *self.by_weight.last().filter(|_| self.weight > weight_max)?;
         let tenant = *self.turns.get(&turn)?;
         let index = self.tenants.get(&tenant)?.items.iter().position(|(item, _)| is_expendable(item));
@@ -89,14 +93,14 @@ impl<T> FairQueue<T> {
     }
 
     fn remove(&mut self, tenant: Uuid, index: usize, next_turn: u64) -> Option<T> {
-        let mut queue = self.detach(tenant)?;
+        let mut queue = self.take_tenant_queue(tenant)?;
         let (item, weight) = queue.items.remove(index)?;
         (queue.weight, queue.turn) = (queue.weight - weight, next_turn);
-        self.attach(tenant, queue);
+        self.insert_tenant_queue(tenant, queue);
         Some(item)
     }
 
-    fn detach(&mut self, tenant: Uuid) -> Option<TenantQueue<T>> {
+    fn take_tenant_queue(&mut self, tenant: Uuid) -> Option<TenantQueue<T>> {
         let queue = self.tenants.remove(&tenant)?;
         self.turns.remove(&queue.turn);
         self.by_weight.remove(&(queue.weight, queue.turn));
@@ -104,7 +108,7 @@ impl<T> FairQueue<T> {
         Some(queue)
     }
 
-    fn attach(&mut self, tenant: Uuid, queue: TenantQueue<T>) {
+    fn insert_tenant_queue(&mut self, tenant: Uuid, queue: TenantQueue<T>) {
         if !queue.items.is_empty() {
             self.turns.insert(queue.turn, tenant);
             self.by_weight.insert((queue.weight, queue.turn));
@@ -119,12 +123,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tenants_take_turns_and_the_heaviest_loses_its_oldest_item() {
+    fn tenants_are_served_round_robin_and_eviction_takes_from_the_largest_queue() {
         let mut queue = FairQueue::default();
         for (tenant, item) in [(3, "c1"), (1, "a1"), (1, "a2"), (1, "a3"), (1, "a4"), (2, "b1"), (2, "b2")] {
             queue.push(Uuid::from_u128(tenant), item, 10);
         }
-        assert_eq!([queue.evict_above(60), queue.evict_above(60)], [Some("a1"), None]);
+        assert_eq!([queue.evict_if_over_limit(60), queue.evict_if_over_limit(60)], [Some("a1"), None]);
         assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), ["c1", "a2", "b1", "a3", "b2", "a4"]);
         assert_eq!((queue.weight(), queue.turns.len(), queue.by_weight.len()), (0, 0, 0));
     }

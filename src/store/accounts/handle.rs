@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Sender, bounded};
 use uuid::Uuid;
 
-use super::fairness::is_within_share;
+use super::fairness::is_within_fair_share;
 use super::jwt::JwtDetails;
-use super::management::{Management, ManagementResult};
-use super::question::AccountQuestion;
+use super::management::{ManagementOperation, ManagementResult};
+use super::query::AccountQuery;
 use crate::engine::service::CoreId;
 
 /// Work for the accounts thread, and where its result goes.
 pub(super) enum AccountTask {
-    Question(CoreId, u64, AccountQuestion, JwtDetails),
+    Question(CoreId, u64, AccountQuery, JwtDetails),
     /// The callback gets `None` if the database failed.
-    Manage(Management, Box<dyn FnOnce(Option<ManagementResult>) + Send>),
+    Manage(ManagementOperation, Box<dyn FnOnce(Option<ManagementResult>) + Send>),
     /// Ends the thread. The sender is dropped once the database is closed.
     Close(Sender<()>),
 }
@@ -30,9 +30,9 @@ pub(super) struct QueuedTask {
 
 impl QueuedTask {
     /// Returns the task's query, if any, without its credential.
-    pub(super) const fn question(&self) -> Option<&AccountQuestion> {
+    pub(super) const fn query(&self) -> Option<&AccountQuery> {
         match &self.task {
-            AccountTask::Question(_, _, question, _) => Some(question.plain()),
+            AccountTask::Question(_, _, question, _) => Some(question.without_credential()),
             _ => None,
         }
     }
@@ -69,7 +69,7 @@ impl PendingTasks {
         if !slot.is_login {
             free = free.min(slots.div_ceil(2) - (counts.total - counts.logins));
         }
-        if !is_within_share(counts.by_tenant.get(&slot.tenant).copied().unwrap_or(0), free) {
+        if !is_within_fair_share(counts.by_tenant.get(&slot.tenant).copied().unwrap_or(0), free) {
             return false;
         }
         *counts.by_tenant.entry(slot.tenant).or_default() += 1;
@@ -106,23 +106,29 @@ impl AccountsHandle {
     }
 
     /// Returns the counts, in which the thread releases the slots of finished tasks.
-    pub(super) fn pending(&self) -> PendingTasks {
+    pub(super) fn pending_tasks(&self) -> PendingTasks {
         self.pending.clone()
     }
 
     /// Queues a query. The result is sent to `core` with `token`. An account's changes are made in order, but a lookup
     /// may overtake them. Returns false, and no result follows, if the queue or the account's share is full.
     #[must_use]
-    pub fn ask(&self, core: CoreId, token: u64, question: AccountQuestion) -> bool {
-        self.ask_with(core, token, question, JwtDetails::default())
+    pub fn submit_query(&self, core: CoreId, token: u64, question: AccountQuery) -> bool {
+        self.submit_query_with_jwt(core, token, question, JwtDetails::default())
     }
 
-    /// Like [`ask`](Self::ask), with the claims that an [`AccountQuestion::SignIn`] does not carry.
+    /// Like [`submit_query`](Self::submit_query), with the claims that an [`AccountQuery::SignIn`] does not carry.
     #[must_use]
-    pub(crate) fn ask_with(&self, core: CoreId, token: u64, question: AccountQuestion, jwt: JwtDetails) -> bool {
+    pub(crate) fn submit_query_with_jwt(
+        &self,
+        core: CoreId,
+        token: u64,
+        question: AccountQuery,
+        jwt: JwtDetails,
+    ) -> bool {
         let is_login = matches!(
             question,
-            AccountQuestion::Bearer(_) | AccountQuestion::SignIn { .. } | AccountQuestion::Registration { .. }
+            AccountQuery::Bearer(_) | AccountQuery::SignIn { .. } | AccountQuery::Registration { .. }
         );
         self.submit(
             QueueSlot { tenant: question.tenant(), is_login },
@@ -133,9 +139,9 @@ impl AccountsHandle {
     /// Queues an operation. `reply` runs on the accounts thread after the commit, or with `None` after a failure.
     /// Returns false, without calling `reply`, if the queue is full.
     #[must_use]
-    pub(crate) fn manage(
+    pub(crate) fn submit_operation(
         &self,
-        operation: Management,
+        operation: ManagementOperation,
         reply: impl FnOnce(Option<ManagementResult>) + Send + 'static,
     ) -> bool {
         self.submit(QueueSlot::default(), AccountTask::Manage(operation, Box::new(reply)))

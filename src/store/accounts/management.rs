@@ -17,7 +17,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
 
 /// One operation. Accounts are identified by name.
 #[derive(Debug)]
-pub(crate) enum Management {
+pub(crate) enum ManagementOperation {
     AddAccount(String),
     ListAccounts(ListRange),
     /// Revokes the account's credentials and deletes all its data.
@@ -51,7 +51,7 @@ pub(crate) struct ListRange {
     pub(crate) limit: usize,
 }
 
-/// The result of a [`Management`] operation. It has no `Debug` output because it may hold a secret.
+/// The result of a [`ManagementOperation`] operation. It has no `Debug` output because it may hold a secret.
 pub(crate) enum ManagementResult {
     Done,
     NoSuchAccount,

@@ -1,6 +1,6 @@
 //! The account database: users, their tokens and keys, and their devices, in SQLite or PostgreSQL.
 //!
-//! - Cores submit queries (`question.rs`), and other threads submit operations (`management.rs`), through `handle.rs`.
+//! - Cores submit queries (`query.rs`), and other threads submit operations (`management.rs`), through `handle.rs`.
 //! - A dedicated thread (`worker.rs`) serves accounts in turn (`fairness.rs`).
 //! - `database.rs` implements the operations with the SQL in `statements.rs`. The CLI uses it directly.
 //! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.
@@ -13,7 +13,7 @@ pub(crate) mod jwt;
 pub(crate) mod management;
 mod policy;
 mod postgres;
-pub mod question;
+pub mod query;
 pub mod rows;
 pub mod secret;
 mod sql;
@@ -35,7 +35,7 @@ use tracing::warn;
 use self::handle::{AccountsHandle, QueuedTask};
 use self::policy::VersionPolicy;
 use self::postgres::PostgresAccounts;
-use self::question::AccountsTold;
+use self::query::AccountsMessage;
 use self::sql::{SqlEngine, SqlResult};
 use self::sqlite::SqliteEngine;
 use self::worker::AccountsWorker;
@@ -110,17 +110,17 @@ impl AccountsConfig {
     ///
     /// # Errors
     /// The database cannot be opened or migrated.
-    pub fn administer(&self) -> Result<AccountsDatabase, StoreError> {
+    pub fn open_for_admin(&self) -> Result<AccountsDatabase, StoreError> {
         if self.database_url.is_none() {
             DataDirectory::create(&self.data_dir)?;
         }
-        let mut database = self.database()?;
-        database.migrate().map_err(refused)?;
+        let mut database = self.open_database()?;
+        database.migrate().map_err(to_store_error)?;
         Ok(database)
     }
 
     /// Returns the path of the SQLite database.
-    pub(crate) fn file(&self) -> PathBuf {
+    pub(crate) fn sqlite_path(&self) -> PathBuf {
         self.data_dir.join("accounts.db")
     }
 
@@ -129,7 +129,7 @@ impl AccountsConfig {
         let Some(file) = &self.policy else { return Ok(()) };
         let invalid =
             |error| StoreError::Directory(file.clone(), io::Error::other(format!("{error} (see --device-policy)")));
-        policy::read(file).map(drop).map_err(invalid)
+        policy::read_policy_file(file).map(drop).map_err(invalid)
     }
 
     /// Checks the PostgreSQL database, if any, without changing anything. Returns warnings. An unreachable server is
@@ -139,7 +139,7 @@ impl AccountsConfig {
         match PostgresAccounts::new(url, self.limits.validation_time).and_then(|mut sql| sql.check()) {
             Ok(warnings) => Ok(warnings.iter().map(|warning| format!("in the account database, {warning}")).collect()),
             Err(SqlError::Unreachable(why)) => Ok(vec![format!("cannot reach the account database: {why}")]),
-            Err(error) => Err(refused(error)),
+            Err(error) => Err(to_store_error(error)),
         }
     }
 
@@ -147,10 +147,12 @@ impl AccountsConfig {
     pub(crate) fn check_no_older_relay(&self) -> Result<(), StoreError> {
         let advice = match &self.database_url {
             Some(url) => {
-                let mut sql = PostgresAccounts::new(url, self.limits.validation_time).map_err(refused)?;
-                sql.has_older_relay().map_err(refused)?.then_some("upgrade that relay first, or run aep-relay migrate")
+                let mut sql = PostgresAccounts::new(url, self.limits.validation_time).map_err(to_store_error)?;
+                sql.has_older_relay()
+                    .map_err(to_store_error)?
+                    .then_some("upgrade that relay first, or run aep-relay migrate")
             }
-            None => (is_locked(&self.data_dir.join(LOCK)) && self.database()?.is_outdated())
+            None => (is_locked(&self.data_dir.join(LOCK)) && self.open_database()?.is_outdated())
                 .then_some("upgrade or stop that relay first"),
         };
         advice.map_or(Ok(()), |advice| {
@@ -162,21 +164,21 @@ impl AccountsConfig {
 
     /// Marks every device offline, for a relay that has taken over.
     pub(crate) fn mark_all_offline(&self) -> Result<(), StoreError> {
-        self.database()?.begin().map(drop).map_err(refused)
+        self.open_database()?.initialize().map(drop).map_err(to_store_error)
     }
 
-    fn database(&self) -> Result<AccountsDatabase, StoreError> {
+    fn open_database(&self) -> Result<AccountsDatabase, StoreError> {
         if self.database_url.is_none() {
-            create_private(&self.file())?;
+            create_private(&self.sqlite_path())?;
         }
-        let sql = self.engine().map_err(refused)?;
+        let sql = self.open_engine().map_err(to_store_error)?;
         Ok(AccountsDatabase::new(sql, VersionPolicy(self.policy.clone()), self.limits))
     }
 
-    fn engine(&self) -> SqlResult<Box<dyn SqlEngine>> {
+    fn open_engine(&self) -> SqlResult<Box<dyn SqlEngine>> {
         Ok(match &self.database_url {
             Some(url) => Box::new(PostgresAccounts::new(url, self.limits.validation_time)?),
-            None => Box::new(SqliteEngine::open(&self.file())?),
+            None => Box::new(SqliteEngine::open(&self.sqlite_path())?),
         })
     }
 }
@@ -205,33 +207,33 @@ impl OpenAccounts {
             Some(_) => None,
             None => Some(DataDirectory::create_and_lock(&config.data_dir, LOCK)?),
         };
-        let mut accounts = Self::begin(config.database()?, directory, config.limits)?;
+        let mut accounts = Self::initialize(config.open_database()?, directory, config.limits)?;
         if let Some(directory) = &mut accounts.directory {
-            directory.watch(&config.file());
+            directory.watch_database_files(&config.sqlite_path());
         }
         Ok(accounts)
     }
 
     /// Opens the accounts in PostgreSQL without marking any device offline.
     pub(crate) fn open_for_standby(config: &AccountsConfig) -> Result<Self, StoreError> {
-        Self::begin(config.database()?.for_standby(), None, config.limits)
+        Self::initialize(config.open_database()?.for_standby(), None, config.limits)
     }
 
-    fn begin(
+    fn initialize(
         mut database: AccountsDatabase,
         directory: Option<DataDirectory>,
         limits: AccountsLimits,
     ) -> Result<Self, StoreError> {
-        let revocations = match database.begin() {
+        let revocations = match database.initialize() {
             Ok(number) => {
-                database.log_findings();
+                database.log_configuration_warnings();
                 Some(number)
             }
             Err(error @ SqlError::Unreachable(_)) => {
                 warn!("cannot reach the account database; devices cannot register until it is available: {error}");
                 None
             }
-            Err(error) => return Err(refused(error)),
+            Err(error) => return Err(to_store_error(error)),
         };
         let (sender, queue) = unbounded();
         let handle = AccountsHandle::new(sender, limits.under_way_max);
@@ -239,8 +241,8 @@ impl OpenAccounts {
     }
 
     /// Makes pushes to phones that signed in with a JWT depend on `check`.
-    pub(crate) fn check_jwts_with(&mut self, check: jwt::JwtCheck) {
-        self.database.check_jwts_with(check);
+    pub(crate) fn set_jwt_check(&mut self, check: jwt::JwtCheck) {
+        self.database.set_jwt_check(check);
     }
 
     /// Returns a handle for queries, which stay queued until the thread starts.
@@ -258,7 +260,7 @@ impl OpenAccounts {
         self,
         address: &str,
         metrics: Arc<CoreMetrics>,
-        tell: impl FnMut(AccountsTold) + Send + 'static,
+        tell: impl FnMut(AccountsMessage) + Send + 'static,
     ) -> Result<JoinHandle<()>, StoreError> {
         if let Some(directory) = &self.directory {
             directory.write_address(address)?;
@@ -268,11 +270,12 @@ impl OpenAccounts {
     }
 }
 
-fn refused(error: SqlError) -> StoreError {
+fn to_store_error(error: SqlError) -> StoreError {
     StoreError::Accounts(error.to_string())
 }
 
+pub use crate::store::compat::accounts::*;
 #[cfg(test)]
-pub(crate) use worker::stepped::SteppedAccounts;
+pub(crate) use worker::simulated::SimulatedAccounts;
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::question::PolicyFault;
+use super::query::PolicyError;
 use super::version::ProtocolVersion;
 use crate::base::text;
 use crate::wire::json::{Value, scan};
@@ -15,17 +15,17 @@ pub(super) struct VersionPolicy(pub(super) Option<PathBuf>);
 
 impl VersionPolicy {
     /// Reads the current minimum version.
-    pub(super) fn floor(&self) -> Result<ProtocolVersion, PolicyFault> {
+    pub(super) fn minimum_version(&self) -> Result<ProtocolVersion, PolicyError> {
         let Some(file) = &self.0 else { return Ok(ProtocolVersion::FLOOR) };
-        read(file).map_err(|error| match error.kind() {
-            ErrorKind::InvalidData => PolicyFault::Invalid,
-            _ => PolicyFault::Unavailable,
+        read_policy_file(file).map_err(|error| match error.kind() {
+            ErrorKind::InvalidData => PolicyError::Invalid,
+            _ => PolicyError::Unavailable,
         })
     }
 }
 
 /// Reads the minimum version from a policy file.
-pub(super) fn read(file: &Path) -> io::Result<ProtocolVersion> {
+pub(super) fn read_policy_file(file: &Path) -> io::Result<ProtocolVersion> {
     let text = text::read(File::open(file)?, 64 << 10)?;
     let rule = r#"the policy file must be a JSON object with one member, such as {"minimumVersion":"1.0"}"#;
     parse_policy(text.as_bytes()).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, rule))
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_is_one_version_and_nothing_else() {
+    fn a_policy_must_contain_only_a_minimum_version() {
         assert_eq!(parse_policy(b" {\"minimumVersion\" : \"2.1\"}\n"), ProtocolVersion::parse("2.1"));
         for text in [
             "",

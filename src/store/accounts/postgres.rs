@@ -36,7 +36,7 @@ impl PostgresAccounts {
     /// Fails if privileges or settings keep a relay from using the database. Changes nothing. Returns warnings.
     pub(super) fn check(&mut self) -> SqlResult<Vec<String>> {
         let warnings = self.inspect()?.into_warnings()?;
-        if needs_migration(self.schema()?)? {
+        if needs_migration(self.schema_version()?)? {
             self.0.check_migration(statements::TABLES)?;
         }
         Ok(warnings)
@@ -44,12 +44,12 @@ impl PostgresAccounts {
 
     /// Returns whether the tables have an earlier schema and a relay seems to be using them.
     pub(super) fn has_older_relay(&mut self) -> SqlResult<bool> {
-        let schema = self.schema()?;
+        let schema = self.schema_version()?;
         Ok(schema > 0 && needs_migration(schema)? && !self.0.violations(&[], &[SIMILAR_CONNECTIONS])?.is_empty())
     }
 
     /// Returns the schema version, which is 0 if there are no tables.
-    fn schema(&mut self) -> SqlResult<i64> {
+    fn schema_version(&mut self) -> SqlResult<i64> {
         if self.0.query("SELECT WHERE to_regclass('accounts_schema') IS NOT NULL", &[])?.is_empty() {
             return Ok(0);
         }
@@ -59,8 +59,8 @@ impl PostgresAccounts {
 
 impl SqlEngine for PostgresAccounts {
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>> {
-        let parameters: Vec<_> = values.iter().map(parameter).collect();
-        self.0.query(statement, &parameters)?.iter().map(read).collect()
+        let parameters: Vec<_> = values.iter().map(to_parameter).collect();
+        self.0.query(statement, &parameters)?.iter().map(convert_row).collect()
     }
 
     fn run_all(&mut self, statements: &str) -> SqlResult<()> {
@@ -79,7 +79,7 @@ impl SqlEngine for PostgresAccounts {
         self.0.roll_back_transaction();
     }
 
-    fn follow_primary(&mut self) -> SqlResult<()> {
+    fn reconnect_if_read_only(&mut self) -> SqlResult<()> {
         self.0.execute(statements::EMPTY_WRITE)
     }
 
@@ -88,14 +88,14 @@ impl SqlEngine for PostgresAccounts {
     }
 }
 
-fn parameter(value: &SqlValue) -> SqlParameter<'_> {
+fn to_parameter(value: &SqlValue) -> SqlParameter<'_> {
     match value {
         SqlValue::Integer(value) => (value, Type::INT8),
         SqlValue::Text(value) => (value, Type::TEXT),
     }
 }
 
-fn read(row: &Row) -> SqlResult<SqlRow> {
+fn convert_row(row: &Row) -> SqlResult<SqlRow> {
     let value = |(at, column): (usize, &Column)| {
         let is_integer = *column.type_() == Type::INT8;
         if is_integer { row.try_get(at).map(SqlValue::Integer) } else { row.try_get(at).map(SqlValue::Text) }

@@ -3,10 +3,11 @@
 use std::fmt;
 
 use super::ids::{CredentialId, DeviceId, UserId};
+pub use crate::store::compat::accounts_rows::*;
 
 /// Returns whether a text can be stored: it has at most `bytes_max` bytes and no NUL, which PostgreSQL rejects.
 #[must_use]
-pub fn is_keepable(text: &str, bytes_max: usize) -> bool {
+pub fn is_storable_text(text: &str, bytes_max: usize) -> bool {
     text.len() <= bytes_max && !text.contains('\0')
 }
 
@@ -26,14 +27,14 @@ impl Scopes {
     pub const ALL: Self = Self { rpc: true, read: true, write: true };
 
     /// Parses scope names. Returns `None` if there are none or one is unknown.
-    pub(crate) fn of_words(words: &[String]) -> Option<Self> {
+    pub(crate) fn from_names(words: &[String]) -> Option<Self> {
         let has = |scope| words.iter().any(|word| word == scope);
         let scopes = Self { rpc: has("rpc"), read: has("read"), write: has("write") };
-        (!words.is_empty() && words.iter().all(|word| scopes.words().contains(&word.as_str()))).then_some(scopes)
+        (!words.is_empty() && words.iter().all(|word| scopes.names().contains(&word.as_str()))).then_some(scopes)
     }
 
     /// Returns the names of the granted scopes.
-    pub(crate) fn words(self) -> Vec<&'static str> {
+    pub(crate) fn names(self) -> Vec<&'static str> {
         let all = [("read", self.read), ("rpc", self.rpc), ("write", self.write)];
         all.into_iter().filter_map(|(word, is_granted)| is_granted.then_some(word)).collect()
     }
@@ -41,7 +42,7 @@ impl Scopes {
 
 /// An authenticated caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bearer {
+pub struct Caller {
     /// The account.
     pub user: UserId,
     /// The token or key.
@@ -52,7 +53,7 @@ pub struct Bearer {
     pub is_signed_in: bool,
 }
 
-impl Bearer {
+impl Caller {
     /// A placeholder for a caller that could not be looked up.
     pub const UNKNOWN: Self =
         Self { user: UserId::NIL, credential: CredentialId::NIL, scopes: Scopes::ALL, is_signed_in: false };
@@ -70,7 +71,7 @@ pub enum DeviceKind {
 impl DeviceKind {
     /// Returns the name used on the wire and in the database.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Desktop => "desktop",
             Self::Phone => "mobile",
@@ -79,8 +80,8 @@ impl DeviceKind {
 
     /// Parses a type's name.
     #[must_use]
-    pub fn of_word(word: &str) -> Option<Self> {
-        [Self::Desktop, Self::Phone].into_iter().find(|kind| kind.word() == word)
+    pub fn from_name(word: &str) -> Option<Self> {
+        [Self::Desktop, Self::Phone].into_iter().find(|kind| kind.as_str() == word)
     }
 }
 
@@ -98,7 +99,7 @@ pub enum Presence {
 impl Presence {
     /// Returns the name used on the wire and in the database.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Connected => "connected",
             Self::Reconnecting => "reconnecting",
@@ -108,8 +109,8 @@ impl Presence {
 
     /// Parses a status name.
     #[must_use]
-    pub fn of_word(word: &str) -> Option<Self> {
-        [Self::Connected, Self::Reconnecting, Self::Offline].into_iter().find(|presence| presence.word() == word)
+    pub fn from_name(word: &str) -> Option<Self> {
+        [Self::Connected, Self::Reconnecting, Self::Offline].into_iter().find(|presence| presence.as_str() == word)
     }
 }
 
@@ -140,7 +141,7 @@ pub struct DeviceRow {
 
 /// A change of a device's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DeviceNote {
+pub enum DeviceStateChange {
     /// Sets the visibility.
     Visible(bool),
     /// Sets or clears the project directory.
@@ -161,7 +162,7 @@ pub enum Platform {
 impl Platform {
     /// Returns the name used on the wire and in the database.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Ios => "ios",
             Self::Android => "android",
@@ -170,8 +171,8 @@ impl Platform {
 
     /// Parses a platform's name.
     #[must_use]
-    pub fn of_word(word: &str) -> Option<Self> {
-        [Self::Ios, Self::Android].into_iter().find(|platform| platform.word() == word)
+    pub fn from_name(word: &str) -> Option<Self> {
+        [Self::Ios, Self::Android].into_iter().find(|platform| platform.as_str() == word)
     }
 }
 
@@ -186,6 +187,6 @@ pub struct PushToken {
 
 impl fmt::Debug for PushToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.platform.word())
+        f.write_str(self.platform.as_str())
     }
 }

@@ -23,7 +23,7 @@ pub struct SecretHash([u8; 32]);
 impl SecretHash {
     /// Hashes a secret.
     #[must_use]
-    pub fn of(secret: &[u8]) -> Self {
+    pub fn from_secret(secret: &[u8]) -> Self {
         Self(Sha256::digest(secret).into())
     }
 
@@ -69,9 +69,12 @@ mod tests {
         assert!(
             one != other && one.len() == 43 && one.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
         );
-        let hash = SecretHash::of(b"abc");
+        let hash = SecretHash::from_secret(b"abc");
         assert_eq!(hash.hex(), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
         assert_eq!(format!("{hash:?}"), "SecretHash");
-        assert!(hashes_equal(&hash.hex(), &hash.hex()) && !hashes_equal(&hash.hex(), &SecretHash::of(b"abd").hex()));
+        assert!(
+            hashes_equal(&hash.hex(), &hash.hex())
+                && !hashes_equal(&hash.hex(), &SecretHash::from_secret(b"abd").hex())
+        );
     }
 }

@@ -6,7 +6,7 @@ use std::vec;
 
 use uuid::Uuid;
 
-use super::question::AccountFault;
+use super::query::AccountQueryError;
 pub(super) use crate::store::error::{SqlError, SqlResult};
 use crate::store::postgres::inspect::DatabaseFindings;
 
@@ -28,7 +28,7 @@ pub(super) trait SqlEngine: Send {
     fn roll_back(&mut self);
 
     /// Reconnects if the server has become read-only. Reads alone would not notice, and could return stale rows.
-    fn follow_primary(&mut self) -> SqlResult<()> {
+    fn reconnect_if_read_only(&mut self) -> SqlResult<()> {
         Ok(())
     }
 
@@ -44,10 +44,10 @@ pub(super) trait SqlEngine: Send {
 }
 
 /// Returns the error's kind, for the cores.
-pub(super) const fn fault_of(error: &SqlError) -> AccountFault {
+pub(super) const fn classify_error(error: &SqlError) -> AccountQueryError {
     match error {
-        SqlError::Unreachable(_) => AccountFault::Unreachable,
-        SqlError::Failed(_) => AccountFault::Query,
+        SqlError::Unreachable(_) => AccountQueryError::Unreachable,
+        SqlError::Failed(_) => AccountQueryError::Query,
     }
 }
 

@@ -29,7 +29,7 @@ impl SqliteEngine {
         open().map_err(sql_error)
     }
 
-    fn rows(&self, statement: &str, values: &[SqlValue]) -> Result<Vec<SqlRow>> {
+    fn query_rows(&self, statement: &str, values: &[SqlValue]) -> Result<Vec<SqlRow>> {
         let mut prepared = self.0.prepare_cached(statement)?;
         let columns = prepared.column_count();
         let values = values.iter().map(|value| match value {
@@ -52,7 +52,7 @@ impl SqliteEngine {
 
 impl SqlEngine for SqliteEngine {
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>> {
-        self.rows(statement, values).map_err(sql_error)
+        self.query_rows(statement, values).map_err(sql_error)
     }
 
     fn run_all(&mut self, statements: &str) -> SqlResult<()> {

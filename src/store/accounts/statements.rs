@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_listed_privileges_cover_every_change() {
+    fn the_listed_privileges_cover_every_write_statement() {
         for statement in ALL.iter().chain(DELETE_ACCOUNT).chain(ERASE_DEVICE).chain(PURGE_EXPIRED) {
             let words: Vec<_> = statement.split_whitespace().collect();
             let (["UPDATE", table, ..] | ["INSERT" | "DELETE", _, table, ..]) = words[..] else { continue };
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_named_in_the_order_of_their_numbers() {
+    fn sql_placeholders_first_appear_in_numeric_order() {
         for statement in ALL.iter().chain([&SCHEMA_STEP]) {
             let named = statement
                 .split('$')

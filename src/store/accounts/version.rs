@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_two_numbers_and_compare_as_such() {
+    fn versions_parse_as_major_minor_and_compare_numerically() {
         let version = |text| ProtocolVersion::parse(text);
         assert!(version("1.10") > version("1.9") && version("2.0") > version("1.10"));
         assert_eq!(version("01.0"), Some(ProtocolVersion::FLOOR));

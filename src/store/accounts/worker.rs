@@ -16,15 +16,15 @@ use super::fairness::FairQueue;
 use super::handle::{AccountTask, PendingTasks, QueuedTask};
 use super::ids::{CredentialId, UserId};
 use super::management::ManagementResult;
-use super::question::{AccountAnswer, AccountQuestion, AccountsTold, RegistrationFacts};
-use super::sql::{SqlError, SqlResult, fault_of};
+use super::query::{AccountQuery, AccountQueryResult, AccountsMessage, RegistrationFacts};
+use super::sql::{SqlError, SqlResult, classify_error};
 use super::{AccountsLimits, OpenAccounts};
 use crate::ops::metrics::CoreMetrics;
 use crate::store::directory::DataDirectory;
 
 mod recheck;
 #[cfg(test)]
-pub(crate) mod stepped;
+pub(crate) mod simulated;
 
 /// Maximum changes per transaction. Even a remote database must commit them within the validation time.
 const CHANGES_MAX: usize = 100;
@@ -55,11 +55,11 @@ pub(super) struct AccountsWorker<T> {
 }
 
 enum TaskResult {
-    Answer(AccountAnswer),
+    Answer(AccountQueryResult),
     Managed(Option<ManagementResult>),
 }
 
-impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
+impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     pub(super) fn new(accounts: OpenAccounts, metrics: Arc<CoreMetrics>, tell: T) -> Self {
         let OpenAccounts { database, directory, queue, handle, limits, revocations } = accounts;
         Self {
@@ -67,7 +67,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
             directory,
             queue,
             // The thread ends when the last handle is dropped, so it must not keep one.
-            pending: handle.pending(),
+            pending: handle.pending_tasks(),
             limits,
             metrics,
             tell,
@@ -122,7 +122,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     fn enqueue(&mut self, queued: QueuedTask) {
         if let AccountTask::Close(closing) = queued.task {
             self.closing = Some(closing);
-        } else if queued.question().is_none_or(AccountQuestion::is_change) {
+        } else if queued.query().is_none_or(AccountQuery::is_change) {
             self.changes.push(queued.slot.tenant, queued, 1);
         } else {
             self.lookups.push(queued.slot.tenant, queued, 1);
@@ -133,9 +133,9 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     fn run_lookups(&mut self) {
         let began = Instant::now();
         while let Some(queued) = self.lookups.pop() {
-            match self.check_ready(&queued).and_then(|()| perform(&mut self.database, &queued.task)) {
-                Ok(result) => self.finish(queued, result),
-                Err(error) => self.refuse(queued, &error),
+            match self.check_ready(&queued).and_then(|()| run_task(&mut self.database, &queued.task)) {
+                Ok(result) => self.finish_task(queued, result),
+                Err(error) => self.fail_task(queued, &error),
             }
             if began.elapsed() > self.limits.validation_time / 10 {
                 break;
@@ -147,12 +147,12 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     fn run_changes(&mut self) {
         let mut batch = Vec::new();
         // `AllOffline` must not overtake any account's presence changes.
-        let is_ordinary = |queued: &QueuedTask| queued.question() != Some(&AccountQuestion::AllOffline);
+        let is_ordinary = |queued: &QueuedTask| queued.query() != Some(&AccountQuery::AllOffline);
         while let Some(queued) = self.changes.pop_ready(is_ordinary).or_else(|| self.changes.pop()) {
-            let is_long = matches!(queued.question(), Some(AccountQuestion::Devices(_)));
+            let is_long = matches!(queued.query(), Some(AccountQuery::Devices(_)));
             match self.check_ready(&queued) {
                 Ok(()) => batch.push(queued),
-                Err(error) => self.refuse(queued, &error),
+                Err(error) => self.fail_task(queued, &error),
             }
             // A device list can be megabytes long and take as long as a whole batch, so it ends the batch.
             if batch.len() >= self.changes_max || is_long {
@@ -165,11 +165,11 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     }
 
     fn commit_batch(&mut self, changes: Vec<QueuedTask>) {
-        let kept = self.directory.as_ref().map_or(Ok(()), DataDirectory::check);
+        let kept = self.directory.as_ref().map_or(Ok(()), DataDirectory::check_files_in_place);
         let kept = kept.map_err(|error| SqlError::Failed(error.to_string()));
         let began = Instant::now();
         let perform_all = |database: &mut AccountsDatabase| -> SqlResult<Vec<_>> {
-            changes.iter().map(|queued| Ok((perform(database, &queued.task)?, database.take_revoked()))).collect()
+            changes.iter().map(|queued| Ok((run_task(database, &queued.task)?, database.take_revoked()))).collect()
         };
         match kept.and_then(|()| self.database.transaction(perform_all)) {
             Ok(results) => {
@@ -178,12 +178,12 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
                 self.changes_max = if is_slow { changes.len() / 2 } else { self.changes_max + 1 }.clamp(1, CHANGES_MAX);
                 for (queued, (result, revoked)) in changes.into_iter().zip(results) {
                     // A deleted device must get `device-unlinked` before the loss of its token disconnects it.
-                    if matches!(queued.question(), Some(AccountQuestion::ForgetDevice { .. })) {
-                        self.finish(queued, result);
+                    if matches!(queued.query(), Some(AccountQuery::ForgetDevice { .. })) {
+                        self.finish_task(queued, result);
                         self.report_revoked(revoked);
                     } else {
                         self.report_revoked(revoked);
-                        self.finish(queued, result);
+                        self.finish_task(queued, result);
                     }
                 }
             }
@@ -193,7 +193,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
             }
             Err(error) => {
                 self.changes_max = (changes.len() / 2).max(1);
-                changes.into_iter().for_each(|queued| self.refuse(queued, &error));
+                changes.into_iter().for_each(|queued| self.fail_task(queued, &error));
             }
         }
     }
@@ -203,40 +203,41 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
         if queued.at.elapsed() > self.limits.validation_time {
             return Err(SqlError::Unreachable("a query timed out in the queue; the database is too slow".to_owned()));
         }
-        self.begin()
+        self.ensure_initialized()
     }
 
-    fn begin(&mut self) -> SqlResult<()> {
+    fn ensure_initialized(&mut self) -> SqlResult<()> {
         if self.revocations.is_none() {
-            self.revocations = Some([self.database.begin()?; 2]);
+            self.revocations = Some([self.database.initialize()?; 2]);
         }
         Ok(())
     }
 
     /// Releases the task's slot and delivers its result.
-    fn finish(&mut self, queued: QueuedTask, result: TaskResult) {
+    fn finish_task(&mut self, queued: QueuedTask, result: TaskResult) {
         self.pending.release(queued.slot);
         self.metrics.account_questions.set(self.pending.total());
         self.metrics.account_question_seconds.observe(queued.at.elapsed());
         match (queued.task, result) {
             (AccountTask::Question(core, token, question, _), TaskResult::Answer(answer)) => {
-                if let AccountQuestion::Registration { credential, .. } = question
-                    && let AccountAnswer::Registration(RegistrationFacts { found: Ok((true, Some(device))), .. }) =
-                        &answer
+                if let AccountQuery::Registration { credential, .. } = question
+                    && let AccountQueryResult::Registration(RegistrationFacts {
+                        found: Ok((true, Some(device))), ..
+                    }) = &answer
                 {
                     self.recheck.watch(device.user, credential);
                 }
-                (self.tell)(AccountsTold::Answer(core, token, answer));
+                (self.tell)(AccountsMessage::Answer(core, token, answer));
             }
             (AccountTask::Manage(_, reply), TaskResult::Managed(result)) => reply(result),
             _ => debug_assert!(false, "the result does not match its task"),
         }
     }
 
-    fn refuse(&mut self, queued: QueuedTask, error: &SqlError) {
+    fn fail_task(&mut self, queued: QueuedTask, error: &SqlError) {
         self.record_failure(error);
-        let refusal = queued.question().map(|question| self.database.refusal(question, fault_of(error)));
-        self.finish(queued, refusal.map_or(TaskResult::Managed(None), TaskResult::Answer));
+        let refusal = queued.query().map(|question| self.database.failure_result(question, classify_error(error)));
+        self.finish_task(queued, refusal.map_or(TaskResult::Managed(None), TaskResult::Answer));
     }
 
     fn record_failure(&mut self, error: &SqlError) {
@@ -263,14 +264,14 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
 
     /// Reports each revocation at two consecutive polls: a device may have been registering during the first.
     fn poll_revocations(&mut self) -> SqlResult<()> {
-        self.begin()?;
+        self.ensure_initialized()?;
         if self.is_failing {
             // A restored backup may have an older schema.
             self.database.migrate()?;
         }
         let mut newest = self.database.last_revocation()?;
         let [before_last, last] = self.revocations.unwrap_or_default();
-        for (number, user, credential) in self.database.revoked_after(before_last)? {
+        for (number, user, credential) in self.database.list_revocations_after(before_last)? {
             newest = newest.max(number);
             self.report_revoked([(user, credential)]);
         }
@@ -281,15 +282,15 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     fn report_revoked(&mut self, revoked: impl IntoIterator<Item = (UserId, CredentialId)>) {
         for (user, credential) in revoked {
             self.recheck.unwatch(user, credential);
-            (self.tell)(AccountsTold::Revoked(user, credential));
+            (self.tell)(AccountsMessage::Revoked(user, credential));
         }
     }
 }
 
-fn perform(database: &mut AccountsDatabase, task: &AccountTask) -> SqlResult<TaskResult> {
+fn run_task(database: &mut AccountsDatabase, task: &AccountTask) -> SqlResult<TaskResult> {
     Ok(match task {
-        AccountTask::Question(_, _, question, jwt) => TaskResult::Answer(database.answer_with(question, jwt)?),
-        AccountTask::Manage(operation, _) => TaskResult::Managed(Some(database.apply(operation)?)),
+        AccountTask::Question(_, _, question, jwt) => TaskResult::Answer(database.run_query_with_jwt(question, jwt)?),
+        AccountTask::Manage(operation, _) => TaskResult::Managed(Some(database.apply_operation(operation)?)),
         AccountTask::Close(_) => TaskResult::Managed(None),
     })
 }

@@ -3,11 +3,11 @@
 
 use rusqlite::{Result, params};
 
-use super::{Database, signed};
+use super::{Database, to_signed};
 use crate::store::decode::FromRow;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::recent_events::RecentEventsRow;
-use crate::store::recovered::RecoveredState;
+use crate::store::recovered_state::RecoveredState;
 use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, RejectionRow, SessionStateRow};
 
 impl Database {
@@ -22,19 +22,19 @@ impl Database {
                         FROM pending CROSS JOIN event USING (session, sequence) WHERE attempts = 0
                         GROUP BY session, arrived_at_ms / 1000";
         Ok(RecoveredState {
-            sessions: self.all("SELECT * FROM session")?,
-            ended: self.all("SELECT * FROM ended_session ORDER BY ended_at_ms")?,
-            rejections: self.all("SELECT * FROM pending WHERE rejected_attempt = attempts")?,
-            leases: self.all(leases)?,
-            suspects: self.all("SELECT * FROM pending WHERE worker_failures > 0")?,
-            recent: self.load_recent(recent_max)?,
-            arrivals: self.all(arrivals)?,
-            history: self.all(spans)?,
+            sessions: self.query_all("SELECT * FROM session")?,
+            ended: self.query_all("SELECT * FROM ended_session ORDER BY ended_at_ms")?,
+            rejections: self.query_all("SELECT * FROM pending WHERE rejected_attempt = attempts")?,
+            leases: self.query_all(leases)?,
+            suspects: self.query_all("SELECT * FROM pending WHERE worker_failures > 0")?,
+            recent: self.load_recent_events(recent_max)?,
+            arrivals: self.query_all(arrivals)?,
+            history: self.query_all(spans)?,
         })
     }
 
     /// Loads the newest rows of recent events, until they hold at least `most` events.
-    fn load_recent(&self, most: usize) -> Result<Vec<RecentEventsRow>> {
+    fn load_recent_events(&self, most: usize) -> Result<Vec<RecentEventsRow>> {
         let mut statement = self.connection.prepare("SELECT * FROM recent_events ORDER BY id DESC")?;
         let (mut found, mut rows, mut events) = (statement.query([])?, Vec::new(), 0);
         while events < most
@@ -54,31 +54,31 @@ impl Database {
                 "UPDATE pending SET leased_attempt = ?4, worker = ?5, task_hash = ?6, lease_ms = ?7
                  WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
                 params![
-                    signed(row.session),
-                    signed(row.sequence),
+                    to_signed(row.session),
+                    to_signed(row.sequence),
                     row.subscription,
                     row.attempt,
                     &*row.worker,
                     row.task_hash,
-                    signed(row.timeout_ms)
+                    to_signed(row.timeout_ms)
                 ],
             ),
             DeliveryEdit::ReleaseLease(row) => self.execute(
                 "UPDATE pending SET leased_attempt = NULL, worker = NULL, worker_failures = ?4
                  WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
-                params![signed(row.session), signed(row.sequence), row.subscription, row.worker_failures],
+                params![to_signed(row.session), to_signed(row.sequence), row.subscription, row.worker_failures],
             ),
             DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
                 self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, Some(*sequence))
             }
             DeliveryEdit::SaveRecentEvents(row) => {
                 let insert = "INSERT INTO recent_events (accepted_at_ms, fingerprints) VALUES (?1, ?2)";
-                self.execute(insert, params![signed(row.accepted_at_ms()), row.records()])?;
+                self.execute(insert, params![to_signed(row.accepted_at_ms()), row.records()])?;
                 // Each new row deletes a few of the oldest, which keeps up with any rate and needs no index.
                 self.execute(
                     "DELETE FROM recent_events WHERE id IN (SELECT id FROM recent_events ORDER BY id LIMIT 8)
                      AND (accepted_at_ms < ?1 - ?2 OR accepted_at_ms > ?1 + ?2)",
-                    params![signed(row.accepted_at_ms()), signed(row.window_ms())],
+                    params![to_signed(row.accepted_at_ms()), to_signed(row.window_ms())],
                 )
             }
         }
@@ -87,16 +87,16 @@ impl Database {
     pub(super) fn save_session_state(&self, row: &SessionStateRow) -> Result<()> {
         self.execute(
             "UPDATE session SET is_ready = ?2, dormant_since_ms = ?3 WHERE incarnation = ?1",
-            params![signed(row.session), row.is_ready, row.dormant_since_ms.map(signed)],
+            params![to_signed(row.session), row.is_ready, row.dormant_since_ms.map(to_signed)],
         )
     }
 
     pub(super) fn save_ended_session(&self, row: &EndedSessionRow) -> Result<()> {
-        let oldest = signed(row.ended_at_ms.saturating_sub(ENDED_KEPT_MS));
+        let oldest = to_signed(row.ended_at_ms.saturating_sub(ENDED_KEPT_MS));
         self.execute("DELETE FROM ended_session WHERE ended_at_ms < ?1", params![oldest])?;
         self.execute(
             "INSERT OR REPLACE INTO ended_session VALUES (?1, ?2, ?3)",
-            params![row.name, row.is_closed, signed(row.ended_at_ms)],
+            params![row.name, row.is_closed, to_signed(row.ended_at_ms)],
         )
     }
 
@@ -105,11 +105,11 @@ impl Database {
             "UPDATE pending SET rejected_attempt = ?4, rejected_at_ms = ?5, rejection = ?6, retryable = ?7
              WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
             params![
-                signed(row.session),
-                signed(row.sequence),
+                to_signed(row.session),
+                to_signed(row.sequence),
                 row.subscription,
                 row.attempt,
-                signed(row.at_ms),
+                to_signed(row.at_ms),
                 row.error,
                 row.retryable
             ],

@@ -3,9 +3,9 @@
 use rusqlite::params;
 
 use super::HistoryDatabase;
-use super::checksum::{SegmentRowHead, text_sum};
-use super::chunks::ChunkEntry;
-use super::rows::{EventPlace, HistoryResult, IncomingEvent};
+use super::arrival_chunks::ChunkEntry;
+use super::checksum::{SegmentRowHead, text_checksum};
+use super::rows::{HistoryResult, IncomingEvent, IndexEntry};
 
 /// The bytes that an event takes in its segment in addition to its JSON text.
 pub(super) const ROW_BYTES: u64 = 48;
@@ -19,7 +19,7 @@ impl HistoryDatabase {
             self.open_session(event, arrival)?;
         }
         if self.is_duplicate(event)? {
-            self.skip_to(arrival);
+            self.skip_to_arrival(arrival);
             return Ok(false);
         }
         self.rotate_segment(arrival, now_ms)?;
@@ -31,12 +31,12 @@ impl HistoryDatabase {
         let (session, is_sequenced) = (open.session(), event.position.is_some());
         let placement @ (epoch, seq) = event.position.unwrap_or(session.highest);
         let IncomingEvent { identity, time_ms, outline, json, .. } = *event;
-        let label = self.labels.number(event.label);
-        let place = EventPlace { placement, arrival, is_sequenced, identity, time_ms, label };
+        let label = self.labels.intern(event.label);
+        let place = IndexEntry { placement, arrival, is_sequenced, identity, time_ms, label };
         let head =
             SegmentRowHead { session: session.id, place, distance: arrival.wrapping_sub(self.last_stored), outline };
         let [number, id, distance] = [arrival, head.session, head.distance].map(u64::cast_signed);
-        let sums = (head.sum(), text_sum(json));
+        let sums = (head.checksum(), text_checksum(json));
         let values = params![
             number,
             id,
@@ -54,7 +54,7 @@ impl HistoryDatabase {
         ];
         self.connection.prepare_cached(&segment.insert)?.execute(values)?;
         self.chunk.add(ChunkEntry { arrival, session: head.session, label }, time_ms);
-        self.labels.on_waiting(label);
+        self.labels.on_event_queued(label);
         if !open.add(place) {
             self.bounds.disordered = arrival;
         }
@@ -72,7 +72,7 @@ impl HistoryDatabase {
     }
 
     /// Gives out the arrival numbers up to `arrival` without storing an event.
-    pub(crate) fn skip_to(&mut self, arrival: u64) {
+    pub(crate) fn skip_to_arrival(&mut self, arrival: u64) {
         self.bounds.last = self.bounds.last.max(arrival);
         self.has_unsaved_bounds = true;
     }

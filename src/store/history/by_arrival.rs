@@ -5,10 +5,10 @@ use std::collections::hash_map::Entry;
 use std::collections::{BinaryHeap, HashMap};
 
 use super::HistoryDatabase;
+use super::arrival_chunks::CHUNK_EVENTS;
 use super::checksum::StoredText;
-use super::chunks::CHUNK_EVENTS;
 use super::query::{IndexMatcher, IndexQuery};
-use super::rows::{EventPlace, HistoryResult, StoredSession};
+use super::rows::{HistoryResult, IndexEntry, StoredSession};
 
 /// Sessions that have less than one in this many events are read through their blocks instead of the chunks.
 const SPARSE_RATIO: u64 = if cfg!(test) { 2 } else { 64 };
@@ -19,7 +19,7 @@ pub(super) const DECODING_COST: usize = 16;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ScannedEvent<'a> {
     /// An event that may be wanted, with its session's name.
-    Wanted(&'a str, EventPlace, StoredText<'a>),
+    Wanted(&'a str, IndexEntry, StoredText<'a>),
     /// No wanted event remains up to `arrival`. Finding that out took as long as skipping `cost` events.
     Skipped { arrival: u64, cost: usize },
     /// The event with this arrival number is damaged so badly that its position is unknown.
@@ -32,16 +32,16 @@ impl HistoryDatabase {
     /// Visits the wanted events above `after`, until `visit` returns false. Returns whether all were visited.
     pub(crate) fn scan(&self, after: u64, query: &dyn IndexQuery, visit: &mut ScanVisitor<'_>) -> HistoryResult<bool> {
         let mut after = after.max(self.bounds.removed);
-        let mut until = self.bounds.last.min(*query.untils().end());
+        let mut until = self.bounds.last.min(*query.arrival_limit_range().end());
         if until.saturating_sub(after) > 2 * CHUNK_EVENTS as u64
             && let Some(mut sessions) = self.selected_sessions(query)?
         {
             let matcher = self.matcher(query, None);
-            sessions.retain(|session| session.last_arrival() > after && matcher.admits_any(&session.digest));
+            sessions.retain(|session| session.last_arrival() > after && matcher.may_match_digest(&session.digest));
             let digests = || sessions.iter().map(|session| &session.digest);
             let first = digests().map(|digest| digest.first_arrival()).min().unwrap_or(0);
             let last = digests().map(|digest| digest.last_arrival()).max().unwrap_or(0);
-            let events: u64 = digests().map(|digest| digest.events()).sum();
+            let events: u64 = digests().map(|digest| digest.event_count()).sum();
             let is_sparse = events < last.saturating_sub(first) / SPARSE_RATIO;
             if is_sparse && sessions.iter().all(|session| !session.is_disordered) {
                 return Ok(self.merge_sessions(&sessions, after, query, visit)?);
@@ -60,14 +60,14 @@ impl HistoryDatabase {
     ) -> rusqlite::Result<bool> {
         let matcher = self.matcher(query, None);
         let (mut untils, mut is_finished) = (HashMap::new(), false);
-        self.chunks(after, &matcher, &mut |entries, end| {
+        self.visit_chunks(after, &matcher, &mut |entries, end| {
             let mut cost = if entries.is_empty() { 1 } else { DECODING_COST };
-            for entry in entries.iter().filter(|entry| entry.arrival <= until && matcher.admits_label(entry.label)) {
+            for entry in entries.iter().filter(|entry| entry.arrival <= until && matcher.may_match_label(entry.label)) {
                 let own_until = match untils.entry(entry.session) {
                     Entry::Occupied(known) => *known.get(),
                     Entry::Vacant(vacant) => {
                         cost += 1;
-                        *vacant.insert(self.until_of_id(entry.session, query)?)
+                        *vacant.insert(self.arrival_limit_for_session(entry.session, query)?)
                     }
                 };
                 if Some(entry.arrival) <= own_until && !self.visit_row(entry.session, entry.arrival, visit)? {
@@ -81,17 +81,17 @@ impl HistoryDatabase {
     }
 
     /// Returns the last arrival number to read of the session with this id.
-    fn until_of_id(&self, id: u64, query: &dyn IndexQuery) -> rusqlite::Result<Option<u64>> {
-        Ok(match self.name_of(id)? {
-            Some(name) => query.until_of(&name),
+    fn arrival_limit_for_session(&self, id: u64, query: &dyn IndexQuery) -> rusqlite::Result<Option<u64>> {
+        Ok(match self.session_name(id)? {
+            Some(name) => query.arrival_limit(&name),
             None if self.is_erased(id)? => None,
             None => Some(u64::MAX),
         })
     }
 
     fn visit_row(&self, session: u64, arrival: u64, visit: &mut ScanVisitor<'_>) -> rusqlite::Result<bool> {
-        let name = self.name_of(session)?;
-        self.row(session, arrival, |row| match (row, name) {
+        let name = self.session_name(session)?;
+        self.read_row(session, arrival, |row| match (row, name) {
             (Some((_, StoredText::Erased)), _) => visit(ScannedEvent::Skipped { arrival, cost: 2 }),
             (Some((place, text)), Some(name)) => visit(ScannedEvent::Wanted(&name, place, text)),
             _ => {
@@ -111,18 +111,19 @@ impl HistoryDatabase {
     ) -> rusqlite::Result<bool> {
         // A session's queue has its next wanted entries, and the arrival number up to which those are complete.
         let before = |session: &StoredSession| session.digest.first_arrival().saturating_sub(1).max(after);
-        let mut queues: Vec<(Vec<EventPlace>, u64)> = sessions.iter().map(|one| (Vec::new(), before(one))).collect();
+        let mut queues: Vec<(Vec<IndexEntry>, u64)> = sessions.iter().map(|one| (Vec::new(), before(one))).collect();
         let mut heap: BinaryHeap<_> =
             (0..sessions.len()).map(|index| Reverse((queues[index].1, true, index))).collect();
         while let Some(Reverse((arrival, _, index))) = heap.pop() {
             let (session, (places, end)) = (&sessions[index], &mut queues[index]);
             let continues = match places.pop() {
                 Some(place) => {
-                    self.event(session, place, |text| visit(ScannedEvent::Wanted(&session.name, place, text)))?
+                    self.read_event(session, place, |text| visit(ScannedEvent::Wanted(&session.name, place, text)))?
                 }
                 None if arrival >= session.last_arrival() => continue,
                 None => {
-                    (*places, *end) = self.next_arrived(session, arrival, &self.matcher(query, Some(&session.name)))?;
+                    (*places, *end) =
+                        self.next_entries_by_arrival(session, arrival, &self.matcher(query, Some(&session.name)))?;
                     // A call must get beyond `after`, however many sessions it has to open for that.
                     arrival == after || visit(ScannedEvent::Skipped { arrival, cost: DECODING_COST })
                 }
@@ -137,16 +138,25 @@ impl HistoryDatabase {
     }
 
     /// Returns a session's next wanted entries, the first one last, and the number up to which they are complete.
-    fn next_arrived(
+    fn next_entries_by_arrival(
         &self,
         session: &StoredSession,
         after: u64,
         matcher: &IndexMatcher<'_>,
-    ) -> rusqlite::Result<(Vec<EventPlace>, u64)> {
-        let (places, end) = match self.block_arrived(session.id, after, |digest| matcher.admits_any(digest))? {
-            Some(block) => (self.places_in(&block)?, block.last.1),
-            None => (self.waiting(session).to_vec(), u64::MAX),
-        };
-        Ok((places.iter().rev().filter(|place| place.arrival > after && matcher.admits(place)).copied().collect(), end))
+    ) -> rusqlite::Result<(Vec<IndexEntry>, u64)> {
+        let (places, end) =
+            match self.first_block_after_arrival(session.id, after, |digest| matcher.may_match_digest(digest))? {
+                Some(block) => (self.block_entries(&block)?, block.last.1),
+                None => (self.unindexed_entries(session).to_vec(), u64::MAX),
+            };
+        Ok((
+            places
+                .iter()
+                .rev()
+                .filter(|place| place.arrival > after && matcher.may_match_entry(place))
+                .copied()
+                .collect(),
+            end,
+        ))
     }
 }

@@ -3,22 +3,22 @@
 use super::HistoryDatabase;
 use super::by_arrival::DECODING_COST;
 use super::checksum::StoredText;
-use super::query::{EveryEvent, IndexQuery};
-use super::rows::{EventPlace, HistoryResult, PlaceKey, PlaceOrder, Placement, StoredSession};
+use super::query::{AllEventsQuery, IndexQuery};
+use super::rows::{HistoryResult, IndexEntry, IndexKey, ScanOrder, SortPosition, StoredSession};
 
 /// Counting gives up after this much work, in skipped blocks.
 const COUNTING_COST_MAX: usize = 8192;
 
 /// What a read of a session's index finds.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ScannedPlace {
-    Wanted(EventPlace),
+pub(crate) enum ScannedEntry {
+    Wanted(IndexEntry),
     /// No wanted event remains up to this key. The number is the cost of finding that out, in skipped events.
-    Skipped(PlaceKey, usize),
+    Skipped(IndexKey, usize),
 }
 
-impl ScannedPlace {
-    fn key(&self) -> PlaceKey {
+impl ScannedEntry {
+    fn key(&self) -> IndexKey {
         match self {
             Self::Wanted(place) => place.key(),
             Self::Skipped(key, _) => *key,
@@ -29,40 +29,40 @@ impl ScannedPlace {
 impl HistoryDatabase {
     /// Visits a session's wanted events until `visit` returns false, with the text of each. Returns whether all were
     /// visited. A skipped range has the text of an erased event.
-    pub(crate) fn events(
+    pub(crate) fn visit_session_events(
         &self,
         session: &StoredSession,
-        order: PlaceOrder,
+        order: ScanOrder,
         query: &dyn IndexQuery,
-        visit: &mut dyn FnMut(ScannedPlace, StoredText<'_>) -> bool,
+        visit: &mut dyn FnMut(ScannedEntry, StoredText<'_>) -> bool,
     ) -> HistoryResult<bool> {
-        Ok(self.places(session, order, query, &mut |found| match found {
-            ScannedPlace::Wanted(place) => self.event(session, place, |text| visit(found, text)),
-            ScannedPlace::Skipped(..) => Ok(visit(found, StoredText::Erased)),
+        Ok(self.visit_session_entries(session, order, query, &mut |found| match found {
+            ScannedEntry::Wanted(place) => self.read_event(session, place, |text| visit(found, text)),
+            ScannedEntry::Skipped(..) => Ok(visit(found, StoredText::Erased)),
         })?)
     }
 
     /// Visits a session's wanted entries, until `visit` returns false. Returns whether all were visited.
-    pub(super) fn places(
+    pub(super) fn visit_session_entries(
         &self,
         session: &StoredSession,
-        order: PlaceOrder,
+        order: ScanOrder,
         query: &dyn IndexQuery,
-        visit: &mut dyn FnMut(ScannedPlace) -> rusqlite::Result<bool>,
+        visit: &mut dyn FnMut(ScannedEntry) -> rusqlite::Result<bool>,
     ) -> rusqlite::Result<bool> {
         let matcher = self.matcher(query, Some(&session.name));
-        if !matcher.admits_any(&session.digest) {
+        if !matcher.may_match_digest(&session.digest) {
             return Ok(true);
         }
-        let wanted = |mut places: Vec<EventPlace>| {
-            places.retain(|place| order.contains(place.key()) && matcher.admits(place));
+        let wanted = |mut places: Vec<IndexEntry>| {
+            places.retain(|place| order.contains(place.key()) && matcher.may_match_entry(place));
             places.sort_by(|one, other| order.compare(one.key(), other.key()));
-            places.into_iter().map(ScannedPlace::Wanted)
+            places.into_iter().map(ScannedEntry::Wanted)
         };
-        let mut waiting = wanted(self.waiting(session).to_vec()).peekable();
+        let mut waiting = wanted(self.unindexed_entries(session).to_vec()).peekable();
         // Visits the waiting entries that precede `next`, and then `next`.
-        let mut merge = |next: Option<ScannedPlace>| {
-            let precedes = |own: &ScannedPlace| next.is_none_or(|next| order.compare(own.key(), next.key()).is_lt());
+        let mut merge = |next: Option<ScannedEntry>| {
+            let precedes = |own: &ScannedEntry| next.is_none_or(|next| order.compare(own.key(), next.key()).is_lt());
             while let Some(own) = waiting.next_if(precedes) {
                 if !visit(own)? {
                     return Ok(false);
@@ -70,11 +70,11 @@ impl HistoryDatabase {
             }
             next.map_or(Ok(true), &mut *visit)
         };
-        let is_finished = self.blocks(session.id, order, &mut |block| {
-            let is_read = matcher.admits_any(&block.digest);
-            let places = wanted(if is_read { self.places_in(&block)? } else { Vec::new() });
+        let is_finished = self.visit_blocks(session.id, order, &mut |block| {
+            let is_read = matcher.may_match_digest(&block.digest);
+            let places = wanted(if is_read { self.block_entries(&block)? } else { Vec::new() });
             if places.len() == 0 && order.contains(block.last) && block.last.1 > self.bounds.removed {
-                return merge(Some(ScannedPlace::Skipped(block.last, if is_read { DECODING_COST } else { 1 })));
+                return merge(Some(ScannedEntry::Skipped(block.last, if is_read { DECODING_COST } else { 1 })));
             }
             for place in places {
                 if !merge(Some(place))? {
@@ -87,11 +87,11 @@ impl HistoryDatabase {
     }
 
     /// Returns the lowest position that a session still holds.
-    pub(crate) fn earliest(&self, session: &StoredSession) -> HistoryResult<Option<Placement>> {
+    pub(crate) fn earliest_position(&self, session: &StoredSession) -> HistoryResult<Option<SortPosition>> {
         let start = session.removed.filter(|_| !session.is_disordered).map(|(placement, _)| (placement, 0));
         let mut earliest = None;
-        self.places(session, PlaceOrder::After(start), &EveryEvent, &mut |found| {
-            if let ScannedPlace::Wanted(place) = found {
+        self.visit_session_entries(session, ScanOrder::After(start), &AllEventsQuery, &mut |found| {
+            if let ScannedEntry::Wanted(place) = found {
                 earliest = place.is_sequenced.then_some(place.placement);
             }
             Ok(earliest.is_none())
@@ -100,20 +100,25 @@ impl HistoryDatabase {
     }
 
     /// Counts a session's wanted events. Returns `None` if the index cannot tell, or not within one page's time.
-    pub(crate) fn count(&self, session: &StoredSession, query: &dyn IndexQuery) -> HistoryResult<Option<u64>> {
+    pub(crate) fn count_matching_events(
+        &self,
+        session: &StoredSession,
+        query: &dyn IndexQuery,
+    ) -> HistoryResult<Option<u64>> {
         let matcher = self.matcher(query, Some(&session.name));
         if !matcher.is_exact(&session.digest) || session.digest.is_unknown() {
             return Ok(None);
         }
-        if let Some(count) = matcher.count(&session.digest) {
+        if let Some(count) = matcher.count_from_digest(&session.digest) {
             return Ok(Some(count));
         }
-        let count_in = |places: &[EventPlace]| places.iter().filter(|place| matcher.admits(place)).count() as u64;
-        let (mut count, mut cost) = (count_in(self.waiting(session)), 0);
-        let is_finished = self.blocks(session.id, PlaceOrder::After(None), &mut |block| {
-            let known = matcher.count(&block.digest);
+        let count_in =
+            |places: &[IndexEntry]| places.iter().filter(|place| matcher.may_match_entry(place)).count() as u64;
+        let (mut count, mut cost) = (count_in(self.unindexed_entries(session)), 0);
+        let is_finished = self.visit_blocks(session.id, ScanOrder::After(None), &mut |block| {
+            let known = matcher.count_from_digest(&block.digest);
             cost += if known.is_some() { 1 } else { DECODING_COST };
-            count += known.map_or_else(|| self.places_in(&block).map(|places| count_in(&places)), Ok)?;
+            count += known.map_or_else(|| self.block_entries(&block).map(|places| count_in(&places)), Ok)?;
             Ok(cost < COUNTING_COST_MAX && !self.has_met_damage.get())
         })?;
         Ok(is_finished.then_some(count))
@@ -122,17 +127,17 @@ impl HistoryDatabase {
     /// Returns the highest arrival number up to `until` among a session's entries, or 0.
     pub(super) fn last_arrival_until(&self, session: &StoredSession, until: u64) -> rusqlite::Result<u64> {
         let last_in =
-            |places: &[EventPlace]| places.iter().map(|place| place.arrival).filter(|own| *own <= until).max();
+            |places: &[IndexEntry]| places.iter().map(|place| place.arrival).filter(|own| *own <= until).max();
         let indexed = Some(session.last_arrival()).filter(|last| *last <= until);
-        if let Some(last) = last_in(self.waiting(session)).or(indexed) {
+        if let Some(last) = last_in(self.unindexed_entries(session)).or(indexed) {
             return Ok(last);
         }
         let mut last = 0;
-        self.blocks(session.id, PlaceOrder::Before(None), &mut |block| {
+        self.visit_blocks(session.id, ScanOrder::Before(None), &mut |block| {
             if block.digest.last_arrival() <= until {
                 last = last.max(block.digest.last_arrival());
             } else if block.digest.first_arrival() <= until {
-                last = last.max(last_in(&self.places_in(&block)?).unwrap_or(0));
+                last = last.max(last_in(&self.block_entries(&block)?).unwrap_or(0));
             }
             Ok(last == 0 || session.is_disordered)
         })?;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
+use super::blob_encoding::blob_column;
 use super::digest::EventDigest;
-use super::packing::blob;
 use super::query::IndexQuery;
-use super::rows::{HistoryResult, StoredSession, clamped, select_sessions, unsigned};
+use super::rows::{HistoryResult, StoredSession, clamp_to_i64, read_u64_column, select_sessions};
 
 pub(super) const ZONE_ARRIVALS: u64 = if cfg!(test) { 8 } else { 4096 };
 /// The work after which a search pauses, in skipped zones.
@@ -29,7 +29,7 @@ type RankedNames = Vec<(u64, Arc<str>)>;
 
 /// The progress of a search for the sessions with the lowest ranks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct OldestSearch {
+pub(crate) struct OldestSessionsSearch {
     /// The rows have been examined up to this last arrival number.
     reached: u64,
     /// Sessions from this rank on are left to the next search.
@@ -38,7 +38,7 @@ pub(crate) struct OldestSearch {
     paused_at: u64,
 }
 
-impl OldestSearch {
+impl OldestSessionsSearch {
     /// Sorts `found`, and shortens it to its limit.
     fn trim(&mut self, found: &mut RankedNames) {
         found.retain(|(rank, _)| *rank < self.ceiling);
@@ -61,11 +61,11 @@ impl OldestSearch {
 
 impl HistoryDatabase {
     /// Adds the sessions that this transaction has indexed to their zones.
-    pub(super) fn save_zones(&mut self) -> rusqlite::Result<()> {
+    pub(super) fn save_zone_digests(&mut self) -> rusqlite::Result<()> {
         while let Some((zone, mut digest)) = self.unsaved_zones.pop_first() {
             let mut select = self.connection.prepare_cached("SELECT digest FROM zone WHERE number = ?1")?;
-            let stored = select.query_row([zone.cast_signed()], |row| Ok(zone_digest(blob(row, 0), zone)));
-            digest.cover(&stored.optional()?.unwrap_or(EventDigest::EMPTY));
+            let stored = select.query_row([zone.cast_signed()], |row| Ok(zone_digest(blob_column(row, 0), zone)));
+            digest.extend_to_cover(&stored.optional()?.unwrap_or(EventDigest::EMPTY));
             let mut replace = self.connection.prepare_cached("REPLACE INTO zone VALUES (?1, ?2)")?;
             replace.execute(params![zone.cast_signed(), digest.pack(zone)])?;
         }
@@ -93,8 +93,8 @@ impl HistoryDatabase {
             })?;
         }
         let (ranks, matcher) = (reached.unwrap_or(0)..before, self.matcher(query, None));
-        let mut others = self.selected_or_unindexed(selected.as_deref());
-        others.retain(|session| ranks.contains(&session.last_arrival()) && matcher.admits_any(&session.digest));
+        let mut others = self.selected_or_unindexed_sessions(selected.as_deref());
+        others.retain(|session| ranks.contains(&session.last_arrival()) && matcher.may_match_digest(&session.digest));
         others.sort_unstable_by_key(|session| Reverse(session.last_arrival()));
         found.extend(others.into_iter().filter(|session| self.may_match(session, query)).take(count + 1).map(ranked));
         found.sort_unstable_by_key(|(rank, _)| Reverse(*rank));
@@ -110,25 +110,27 @@ impl HistoryDatabase {
     pub(crate) fn oldest_sessions(
         &self,
         after: u64,
-        paused: Option<OldestSearch>,
+        paused: Option<OldestSessionsSearch>,
         found: &mut RankedNames,
         query: &dyn IndexQuery,
-    ) -> HistoryResult<Option<OldestSearch>> {
+    ) -> HistoryResult<Option<OldestSessionsSearch>> {
         let (after, last) = (after.max(self.bounds.removed), self.bounds.last);
         let add = |found: &mut RankedNames, session: &StoredSession| {
-            let rank = self.last_arrival_until(session, query.until_of(&session.name).unwrap_or(0))?;
+            let rank = self.last_arrival_until(session, query.arrival_limit(&session.name).unwrap_or(0))?;
             found.extend((rank > after).then(|| (rank, Arc::clone(&session.name))));
             rusqlite::Result::Ok(true)
         };
-        let mut search = paused.unwrap_or(OldestSearch { reached: after, ceiling: u64::MAX, paused_at: last });
+        let mut search = paused.unwrap_or(OldestSessionsSearch { reached: after, ceiling: u64::MAX, paused_at: last });
         if paused.is_none() {
             // These sessions rank above their rows. Any other row only moves up, so that an ascending search finds it.
             let is_ahead = |session: &StoredSession| {
-                self.waiting(session).first().is_some_and(|first| Some(first.arrival) <= query.until_of(&session.name))
+                self.unindexed_entries(session)
+                    .first()
+                    .is_some_and(|first| Some(first.arrival) <= query.arrival_limit(&session.name))
             };
             let (selected, matcher) = (self.selected_sessions(query)?, self.matcher(query, None));
-            for session in self.selected_or_unindexed(selected.as_deref()) {
-                let is_candidate = session.last_arrival() > after && matcher.admits_any(&session.digest);
+            for session in self.selected_or_unindexed_sessions(selected.as_deref()) {
+                let is_candidate = session.last_arrival() > after && matcher.may_match_digest(&session.digest);
                 if is_candidate && (selected.is_some() || is_ahead(session)) {
                     add(found, session)?;
                 }
@@ -140,17 +142,20 @@ impl HistoryDatabase {
         }
         if search.reached >= search.ceiling {
             // Only a session that has got events since the read began can rank below its row.
-            search.reached = search.reached.max(last.min(*query.untils().start()));
+            search.reached = search.reached.max(last.min(*query.arrival_limit_range().start()));
         }
         // The search must outrun the rows that publishers add.
         let budget = SEARCH_COST_MAX / 2 + SESSION_COST * last.saturating_sub(search.paused_at);
         let range = (search.reached + 1, last);
         let reached = self.search_rows(range, false, budget, query, &mut |session| add(found, session))?;
         search.trim(found);
-        Ok(reached.map(|reached| OldestSearch { reached, paused_at: last, ..search }))
+        Ok(reached.map(|reached| OldestSessionsSearch { reached, paused_at: last, ..search }))
     }
 
-    pub(super) fn selected_or_unindexed<'a>(&'a self, selected: Option<&'a [StoredSession]>) -> Vec<&'a StoredSession> {
+    pub(super) fn selected_or_unindexed_sessions<'a>(
+        &'a self,
+        selected: Option<&'a [StoredSession]>,
+    ) -> Vec<&'a StoredSession> {
         match selected {
             Some(selected) => selected.iter().collect(),
             None => self.unindexed.values().map(|open| open.session()).collect(),
@@ -158,7 +163,7 @@ impl HistoryDatabase {
     }
 
     fn may_match(&self, session: &StoredSession, query: &dyn IndexQuery) -> bool {
-        self.matcher(query, Some(&session.name)).admits_any(&session.digest)
+        self.matcher(query, Some(&session.name)).may_match_digest(&session.digest)
     }
 
     /// Visits the matching rows whose last arrival number is in `[low, high]`. If `visit` or the budget ends the
@@ -175,20 +180,20 @@ impl HistoryDatabase {
         let zones = format!("SELECT number, digest FROM zone WHERE number BETWEEN ?1 AND ?2 ORDER BY number {order}");
         let rows = format!("{} {order}", select_sessions!("last_arrival BETWEEN ?1 AND ?2 ORDER BY last_arrival"));
         let (mut zones, mut rows) = (self.connection.prepare_cached(&zones)?, self.connection.prepare_cached(&rows)?);
-        let mut zones = zones.query([low, high].map(|arrival| clamped(arrival / ZONE_ARRIVALS)))?;
+        let mut zones = zones.query([low, high].map(|arrival| clamp_to_i64(arrival / ZONE_ARRIVALS)))?;
         let (matcher, mut cost) = (self.matcher(query, None), 0);
         while let Some(zone) = zones.next()? {
-            let number = unsigned(zone, 0)?;
+            let number = read_u64_column(zone, 0)?;
             let start = number * ZONE_ARRIVALS;
             let (first, last) = (start.max(low), (start + (ZONE_ARRIVALS - 1)).min(high));
-            if matcher.admits_any(&zone_digest(blob(zone, 1), number)) {
-                let mut rows = rows.query([first, last].map(clamped))?;
+            if matcher.may_match_digest(&zone_digest(blob_column(zone, 1), number)) {
+                let mut rows = rows.query([first, last].map(clamp_to_i64))?;
                 while let Some(row) = rows.next()? {
-                    let session = StoredSession::of_row(row)?;
+                    let session = StoredSession::from_row(row)?;
                     cost += SESSION_COST + session.name.len() as u64 / NAME_BYTES_PER_COST;
-                    let is_match = matcher.admits_any(&session.digest) && self.may_match(&session, query);
+                    let is_match = matcher.may_match_digest(&session.digest) && self.may_match(&session, query);
                     if (is_match && !visit(&session)?) || cost >= budget {
-                        return unsigned(row, StoredSession::LAST_ARRIVAL_COLUMN).map(Some);
+                        return read_u64_column(row, StoredSession::LAST_ARRIVAL_COLUMN).map(Some);
                     }
                 }
             }

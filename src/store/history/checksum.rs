@@ -5,8 +5,8 @@
 
 use rusqlite::Row;
 
-use super::packing::blob;
-use super::rows::{EventPlace, unsigned};
+use super::blob_encoding::blob_column;
+use super::rows::{IndexEntry, read_u64_column};
 
 /// The text checksum of an erased event. It has the length of any other, so that the row does not move.
 pub(super) const ERASED_SUM: [u8; 4] = *b"gone";
@@ -20,7 +20,7 @@ pub(crate) enum StoredText<'a> {
     Damaged,
 }
 
-pub(super) fn text_sum(json: &[u8]) -> [u8; 4] {
+pub(super) fn text_checksum(json: &[u8]) -> [u8; 4] {
     crc32fast::hash(json).to_le_bytes()
 }
 
@@ -28,7 +28,7 @@ pub(super) fn text_sum(json: &[u8]) -> [u8; 4] {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SegmentRowHead {
     pub(super) session: u64,
-    pub(super) place: EventPlace,
+    pub(super) place: IndexEntry,
     /// The event's arrival number minus that of the event that was stored before it.
     pub(super) distance: u64,
     pub(super) outline: u32,
@@ -36,8 +36,8 @@ pub(super) struct SegmentRowHead {
 
 impl SegmentRowHead {
     /// Returns 16 bits of the CRC, which take two bytes on disk.
-    pub(super) fn sum(&self) -> i16 {
-        let EventPlace { placement: (epoch, seq), arrival, is_sequenced, identity, time_ms, label } = self.place;
+    pub(super) fn checksum(&self) -> i16 {
+        let IndexEntry { placement: (epoch, seq), arrival, is_sequenced, identity, time_ms, label } = self.place;
         let [session, arrival, distance] = [self.session, arrival, self.distance].map(u64::cast_signed);
         // The rows of schema 2 have neither a label nor an outline, which then count as 0.
         let flags = i64::from(self.outline) << 17 | i64::from(label) << 1 | i64::from(is_sequenced);
@@ -55,16 +55,20 @@ pub(super) struct SegmentRow<'a> {
 }
 
 impl<'a> SegmentRow<'a> {
-    /// The columns that [`SegmentRow::of_row`] reads after [`EventPlace::COLUMNS`]. The label and the outline follow.
+    /// The columns that [`SegmentRow::from_row`] reads after [`IndexEntry::COLUMNS`]. The label and the outline follow.
     pub(super) const COLUMNS: &'static str = "session, distance, head_sum, text_sum, json";
 
     /// Returns `None` if the row's head is damaged.
-    pub(super) fn of_row(row: &'a Row<'_>) -> Option<Self> {
+    pub(super) fn from_row(row: &'a Row<'_>) -> Option<Self> {
         let (place, session, distance) =
-            (EventPlace::of_row(row).ok()?, unsigned(row, 6).ok()?, unsigned(row, 7).ok()?);
-        let place = EventPlace { label: row.get(11).ok()?, ..place };
+            (IndexEntry::from_row(row).ok()?, read_u64_column(row, 6).ok()?, read_u64_column(row, 7).ok()?);
+        let place = IndexEntry { label: row.get(11).ok()?, ..place };
         let head = SegmentRowHead { session, place, distance, outline: row.get(12).ok()? };
-        (row.get::<_, i16>(8).ok()? == head.sum()).then(|| Self { head, text_sum: blob(row, 9), json: blob(row, 10) })
+        (row.get::<_, i16>(8).ok()? == head.checksum()).then(|| Self {
+            head,
+            text_sum: blob_column(row, 9),
+            json: blob_column(row, 10),
+        })
     }
 
     fn is_erased(&self) -> bool {
@@ -72,10 +76,10 @@ impl<'a> SegmentRow<'a> {
     }
 
     /// Checks the text.
-    pub(super) fn text(&self) -> StoredText<'a> {
+    pub(super) fn verified_text(&self) -> StoredText<'a> {
         if self.is_erased() {
             StoredText::Erased
-        } else if self.text_sum == text_sum(self.json) {
+        } else if self.text_sum == text_checksum(self.json) {
             StoredText::Intact(self.json, self.head.outline)
         } else {
             StoredText::Damaged

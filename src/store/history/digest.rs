@@ -1,7 +1,7 @@
 //! A summary of a group of events, by which a query skips or counts the group without reading it.
 
+use super::blob_encoding::{BlobReader, BlobWriter};
 use super::labels::{LabelId, UNLABELLED};
-use super::packing::{BlobReader, BlobWriter};
 
 /// The time of the entry that stands for a damaged block. Every range of times admits it.
 pub(super) const UNKNOWN_TIME: i64 = i64::MIN;
@@ -38,43 +38,43 @@ impl EventDigest {
         self.arrivals.1
     }
 
-    pub(super) fn times(&self) -> (i64, i64) {
+    pub(super) fn time_range(&self) -> (i64, i64) {
         self.times
     }
 
-    pub(super) fn counts(&self) -> &[(LabelId, u64)] {
+    pub(super) fn label_counts(&self) -> &[(LabelId, u64)] {
         &self.counts
     }
 
-    pub(super) fn events(&self) -> u64 {
+    pub(super) fn event_count(&self) -> u64 {
         self.counts.iter().map(|(_, count)| count).sum()
     }
 
     pub(super) fn add(&mut self, arrival: u64, time_ms: i64, label: LabelId) {
         let latest_ms = if time_ms == UNKNOWN_TIME { i64::MAX } else { time_ms };
-        self.widen((arrival, arrival), (time_ms, latest_ms));
-        *self.count_of(label) += 1;
+        self.widen_ranges((arrival, arrival), (time_ms, latest_ms));
+        *self.label_count_mut(label) += 1;
     }
 
     /// Makes this digest match every query that `other` matches. Its counts then only show which labels occur.
-    pub(super) fn cover(&mut self, other: &Self) {
-        self.widen(other.arrivals, other.times);
-        other.counts.iter().for_each(|(label, _)| *self.count_of(*label) = 1);
+    pub(super) fn extend_to_cover(&mut self, other: &Self) {
+        self.widen_ranges(other.arrivals, other.times);
+        other.counts.iter().for_each(|(label, _)| *self.label_count_mut(*label) = 1);
     }
 
     /// Returns a digest with the same bounds that counts only the given labels.
-    pub(super) fn recounted(&self, labels: impl Iterator<Item = LabelId>) -> Self {
+    pub(super) fn with_recounted_labels(&self, labels: impl Iterator<Item = LabelId>) -> Self {
         let mut digest = Self { counts: Vec::new(), ..*self };
-        labels.for_each(|label| *digest.count_of(label) += 1);
+        labels.for_each(|label| *digest.label_count_mut(label) += 1);
         digest
     }
 
-    fn widen(&mut self, arrivals: (u64, u64), times: (i64, i64)) {
+    fn widen_ranges(&mut self, arrivals: (u64, u64), times: (i64, i64)) {
         self.arrivals = (self.arrivals.0.min(arrivals.0), self.arrivals.1.max(arrivals.1));
         self.times = (self.times.0.min(times.0), self.times.1.max(times.1));
     }
 
-    fn count_of(&mut self, label: LabelId) -> &mut u64 {
+    fn label_count_mut(&mut self, label: LabelId) -> &mut u64 {
         let found = self.counts.binary_search_by_key(&label, |(label, _)| *label);
         let index = found.unwrap_or_else(|index| {
             self.counts.insert(index, (label, 0));
@@ -93,7 +93,7 @@ impl EventDigest {
     }
 
     /// Sets the first arrival number after a removal. [`EventDigest::NO_ARRIVAL`] empties the digest.
-    pub(super) fn begin_at(&mut self, arrival: u64) {
+    pub(super) fn set_first_arrival(&mut self, arrival: u64) {
         self.arrivals.0 = arrival;
         if arrival == Self::NO_ARRIVAL {
             *self = Self::EMPTY;
@@ -102,13 +102,13 @@ impl EventDigest {
 
     pub(super) fn pack(&self, key: u64) -> Vec<u8> {
         let mut writer = BlobWriter::with_capacity(64);
-        writer.number(self.arrivals.0);
-        writer.number(self.arrivals.1);
-        writer.near(self.times.0, 0);
-        writer.near(self.times.1, self.times.0);
+        writer.write_varint(self.arrivals.0);
+        writer.write_varint(self.arrivals.1);
+        writer.write_delta(self.times.0, 0);
+        writer.write_delta(self.times.1, self.times.0);
         for (label, count) in &self.counts {
-            writer.number((*label).into());
-            writer.number(*count);
+            writer.write_varint((*label).into());
+            writer.write_varint(*count);
         }
         writer.finish(key)
     }
@@ -116,12 +116,12 @@ impl EventDigest {
     /// Returns `None` if the blob is damaged.
     pub(super) fn unpack(blob: &[u8], key: u64) -> Option<Self> {
         let mut reader = BlobReader::new(blob, key)?;
-        let arrivals = (reader.number()?, reader.number()?);
-        let earliest = reader.near(0)?;
-        let times = (earliest, reader.near(earliest)?);
-        let mut counts = Vec::with_capacity(reader.rest().len() / 2);
-        while !reader.rest().is_empty() {
-            counts.push((reader.number()?.try_into().ok()?, reader.number()?));
+        let arrivals = (reader.read_varint()?, reader.read_varint()?);
+        let earliest = reader.read_delta(0)?;
+        let times = (earliest, reader.read_delta(earliest)?);
+        let mut counts = Vec::with_capacity(reader.remaining().len() / 2);
+        while !reader.remaining().is_empty() {
+            counts.push((reader.read_varint()?.try_into().ok()?, reader.read_varint()?));
         }
         Some(Self { arrivals, times, counts })
     }

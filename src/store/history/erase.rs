@@ -11,11 +11,11 @@
 use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
-use super::blocks::IndexBlock;
 use super::checksum::ERASED_SUM;
-use super::rows::{HistoryResult, PlaceOrder, RemovalCause, RemovedAmount, clamped, unsigned};
+use super::index_blocks::IndexBlock;
+use super::maintenance::STEP_BYTES;
+use super::rows::{HistoryResult, RemovalCause, RemovedAmount, ScanOrder, clamp_to_i64, read_u64_column};
 use super::schema::PAGE_BYTES;
-use super::upkeep::STEP_BYTES;
 
 /// How many unconfirmed erasures are remembered.
 const HALF_ERASED_MAX: usize = 16;
@@ -38,18 +38,22 @@ struct PendingErasure {
 impl HistoryDatabase {
     /// Hides a session from all queries. Returns whether it had stored events. They stay in the files while
     /// [`HistoryDatabase::is_erasing`]. `owner_at` returns the session's owner at an arrival number.
-    pub(crate) fn begin_erasure_of(&mut self, name: &str, owner_at: impl Fn(u64) -> OwnerId) -> HistoryResult<bool> {
+    pub(crate) fn begin_session_erasure(
+        &mut self,
+        name: &str,
+        owner_at: impl Fn(u64) -> OwnerId,
+    ) -> HistoryResult<bool> {
         let session = self.read(|database| database.session(name))?;
         // The name of a session that retention has removed may be left too.
         if session.is_some() || self.has_remains {
-            self.remove(|database| {
+            self.commit_removal(|database| {
                 database.index_session(name)?;
                 if let Some(session) = database.session_row(name)? {
                     let (key, core) = owner_at(session.last_arrival());
-                    let values = [session.id, session.digest.events(), session.last_arrival(), key, core.into()];
+                    let values = [session.id, session.digest.event_count(), session.last_arrival(), key, core.into()];
                     let replace = "REPLACE INTO erasure VALUES (?1, ?2, ?1 - 1, ?3, ?4, ?5)";
                     database.connection.execute(replace, values.map(u64::cast_signed))?;
-                    database.forget_session(&session)?;
+                    database.delete_session(&session)?;
                 }
                 database.needs_scrub = true;
                 Ok(())
@@ -61,19 +65,19 @@ impl HistoryDatabase {
         Ok(is_repeated || session.is_some_and(|session| session.has_events()))
     }
 
-    /// Returns whether [`HistoryDatabase::remove_some`] has work left for an erasure.
+    /// Returns whether [`HistoryDatabase::run_removal_step`] has work left for an erasure.
     pub(crate) fn is_erasing(&self) -> bool {
-        self.scrubs_left() > 0
+        self.scrub_rounds_left() > 0
     }
 
-    fn scrubs_left(&self) -> u64 {
+    fn scrub_rounds_left(&self) -> u64 {
         // After a rollback, one round may be in progress and another needed, whatever the fields say.
         if self.is_stale { 2 } else { u64::from(self.scrub.is_some()) + u64::from(self.needs_scrub) }
     }
 
     /// Returns the round of scrubbing that covers all erasures that have begun.
-    pub(crate) fn covering_scrub(&self) -> u64 {
-        self.finished_scrubs + self.scrubs_left()
+    pub(crate) fn required_scrub_round(&self) -> u64 {
+        self.finished_scrubs + self.scrub_rounds_left()
     }
 
     /// Returns whether the erasures that `round` covers need only [`HistoryDatabase::finish_erasures`].
@@ -84,7 +88,7 @@ impl HistoryDatabase {
     /// Takes the last step of the erasures that have been scrubbed.
     pub(crate) fn finish_erasures(&mut self) -> HistoryResult<()> {
         if self.has_remains_in_log {
-            self.empty_log()?;
+            self.truncate_wal()?;
             self.has_remains_in_log = self.is_erasing();
         }
         Ok(())
@@ -102,19 +106,23 @@ impl HistoryDatabase {
     }
 
     /// Returns whether a forgotten session may have had an event above both `lowest` and its owner's `read_until`.
-    pub(crate) fn has_forgotten_unread(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> HistoryResult<bool> {
+    pub(crate) fn may_have_dropped_unread_events(
+        &self,
+        lowest: u64,
+        read_until: &dyn Fn(OwnerId) -> u64,
+    ) -> HistoryResult<bool> {
         // Only the sessions that retention has removed are forgotten without a row in `erasure`.
         if self.bounds.removed.max(self.thinned.until) > lowest {
             return Ok(true);
         }
         let select = "SELECT last_arrival, owner_key, owner_core FROM erasure WHERE last_arrival > ?1";
         let mut statement = self.connection.prepare_cached(select)?;
-        let mut rows = statement.query([clamped(lowest)])?;
+        let mut rows = statement.query([clamp_to_i64(lowest)])?;
         let mut newest = 0;
         while let Some(row) = rows.next()? {
-            let arrival = unsigned(row, 0)?;
+            let arrival = read_u64_column(row, 0)?;
             newest = arrival.max(newest);
-            let owner = unsigned(row, 1).ok().zip(row.get(2).ok());
+            let owner = read_u64_column(row, 1).ok().zip(row.get(2).ok());
             if arrival > owner.map_or(lowest, read_until) {
                 return Ok(true);
             }
@@ -123,16 +131,16 @@ impl HistoryDatabase {
     }
 
     /// Deletes the rows of the finished erasures whose events have expired.
-    pub(super) fn forget_erasures(&self) -> rusqlite::Result<()> {
+    pub(super) fn delete_expired_erasures(&self) -> rusqlite::Result<()> {
         let delete = "DELETE FROM erasure WHERE remaining IS NULL AND last_arrival <= ?1";
         self.connection.prepare_cached(delete)?.execute([self.bounds.removed.cast_signed()]).map(drop)
     }
 
     /// Overwrites some events of an erased session. Returns whether there was work.
-    pub(super) fn overwrite_some(&mut self) -> HistoryResult<bool> {
+    pub(super) fn overwrite_erased_step(&mut self) -> HistoryResult<bool> {
         let select = "SELECT session, remaining, searched, last_arrival FROM erasure WHERE remaining IS NOT NULL";
         let pending = self.connection.prepare_cached(select)?.query_row([], |row| {
-            let number = |column| unsigned(row, column);
+            let number = |column| read_u64_column(row, column);
             Ok(PendingErasure {
                 session: number(0)?,
                 remaining: number(1)?,
@@ -141,23 +149,23 @@ impl HistoryDatabase {
             })
         });
         let Some(mut erasure) = pending.optional()? else { return Ok(false) };
-        let amount = self.remove(|database| {
-            let amount = match database.first_block(erasure.session, PlaceOrder::After(None))? {
-                Some(block) => Some(database.overwrite_listed(&mut erasure, &block)?),
+        let amount = self.commit_removal(|database| {
+            let amount = match database.first_block(erasure.session, ScanOrder::After(None))? {
+                Some(block) => Some(database.overwrite_indexed_events(&mut erasure, &block)?),
                 None if erasure.remaining == 0 || erasure.searched >= erasure.last_arrival => None,
-                None => Some(database.overwrite_unlisted(&mut erasure)?),
+                None => Some(database.overwrite_unindexed_events(&mut erasure)?),
             };
             let values = [Some(erasure.session), amount.map(|_| erasure.remaining), Some(erasure.searched)];
             let update = "UPDATE erasure SET remaining = ?2, searched = ?3 WHERE session = ?1";
             database.connection.prepare_cached(update)?.execute(values.map(|value| value.map(u64::cast_signed)))?;
-            database.forget_erasures()?;
+            database.delete_expired_erasures()?;
             Ok(amount.unwrap_or_default())
         })?;
         self.count_removal(RemovalCause::Erasure, amount);
         Ok(true)
     }
 
-    fn overwrite_listed(
+    fn overwrite_indexed_events(
         &mut self,
         erasure: &mut PendingErasure,
         block: &IndexBlock,
@@ -170,7 +178,7 @@ impl HistoryDatabase {
             // An expired event goes with its segment, for which the erasure waits.
             let mut found = 1;
             if place.arrival > self.bounds.removed {
-                let own = self.overwrite(erasure.session, place.arrival, Some(place.identity))?;
+                let own = self.overwrite_event(erasure.session, place.arrival, Some(place.identity))?;
                 (amount, found) = (amount + own, own.events);
                 // The rows of other sessions on the same page are written too.
                 let between = place.arrival.abs_diff(previous).saturating_sub(1);
@@ -178,27 +186,27 @@ impl HistoryDatabase {
                 previous = place.arrival;
             }
             erasure.remaining = erasure.remaining.wrapping_sub(found);
-            self.labels.on_removed(place.label);
+            self.labels.on_event_removed(place.label);
         }
         self.put_blocks(erasure.session, &places)?;
         Ok(amount)
     }
 
     /// Continues the search for the events of a session whose index is damaged.
-    fn overwrite_unlisted(&self, erasure: &mut PendingErasure) -> rusqlite::Result<RemovedAmount> {
+    fn overwrite_unindexed_events(&self, erasure: &mut PendingErasure) -> rusqlite::Result<RemovedAmount> {
         let next = erasure.searched.max(self.bounds.removed) + 1;
         let mut amount = RemovedAmount::default();
         erasure.searched = self.segments.keys().find(|first| **first > next).map_or(u64::MAX, |first| first - 1);
         if let Some((first, _)) = self.segments.range(..=next).next_back() {
-            for (arrival, _) in self.step_of_rows(&format!("event_{first}"), next.cast_signed())? {
+            for (arrival, _) in self.next_row_batch(&format!("event_{first}"), next.cast_signed())? {
                 erasure.searched = arrival.cast_unsigned();
-                amount = amount + self.overwrite(erasure.session, erasure.searched, None)?;
+                amount = amount + self.overwrite_event(erasure.session, erasure.searched, None)?;
             }
         }
         Ok(amount)
     }
 
-    fn overwrite(&self, session: u64, arrival: u64, identity: Option<i64>) -> rusqlite::Result<RemovedAmount> {
+    fn overwrite_event(&self, session: u64, arrival: u64, identity: Option<i64>) -> rusqlite::Result<RemovedAmount> {
         let Some((first, _)) = self.segments.range(..=arrival).next_back() else { return Ok(RemovedAmount::default()) };
         // A damaged index must not erase another event, and one damaged column must not save this one.
         let update = format!(
@@ -210,21 +218,23 @@ impl HistoryDatabase {
             return Ok(RemovedAmount::default());
         }
         let select = format!("SELECT length(json) FROM event_{first} WHERE arrival = ?1");
-        let bytes =
-            self.connection.prepare_cached(&select)?.query_row([arrival.cast_signed()], |row| unsigned(row, 0))?;
+        let bytes = self
+            .connection
+            .prepare_cached(&select)?
+            .query_row([arrival.cast_signed()], |row| read_u64_column(row, 0))?;
         Ok(RemovedAmount { events: 1, bytes })
     }
 
     #[cfg(any(test, fuzzing))]
     pub(crate) fn begin_erasure(&mut self, name: &str) -> HistoryResult<bool> {
-        self.begin_erasure_of(name, |_| OwnerId::default())
+        self.begin_session_erasure(name, |_| OwnerId::default())
     }
 
     /// Takes all steps of an erasure.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn erase(&mut self, name: &str) -> HistoryResult<bool> {
         let had_events = self.begin_erasure(name)?;
-        while self.remove_some()? {}
+        while self.run_removal_step()? {}
         let result = self.finish_erasures();
         if result.is_err() && had_events {
             self.expect_repeated_erasure(name);

@@ -18,9 +18,9 @@ use std::time::Duration;
 use rusqlite::types::Value;
 use rusqlite::{Connection, params_from_iter};
 
-use super::query::EveryEvent;
+use super::query::AllEventsQuery;
 use super::{
-    HistoryDatabase, HistoryResult, IncomingEvent, PlaceOrder, RetentionLimits, ScannedEvent, ScannedPlace, StoredText,
+    HistoryDatabase, HistoryResult, IncomingEvent, RetentionLimits, ScanOrder, ScannedEntry, ScannedEvent, StoredText,
 };
 
 const LIMITS: RetentionLimits = RetentionLimits { bytes: 1 << 30, age: Duration::from_millis(640) };
@@ -83,7 +83,7 @@ impl FuzzedHistory {
                     json,
                 };
                 self.appended.push((json.to_vec(), Some(session)));
-                self.database.keep_up()?;
+                self.database.run_urgent_maintenance()?;
                 self.database.write(|database| database.append(&event, self.now_ms))?;
             }
             [kind @ (b'e' | b'b'), session, ..] => {
@@ -99,8 +99,8 @@ impl FuzzedHistory {
                 self.now_ms += 4 * u64::from(time);
                 self.database.expire_by_age(self.now_ms)?;
             }
-            [b's', ..] => _ = self.database.remove_some()?,
-            [b'i', ..] => while self.database.tidy()? {},
+            [b's', ..] => _ = self.database.run_removal_step()?,
+            [b'i', ..] => while self.database.run_idle_maintenance()? {},
             [b'r', ..] => self.database.load()?,
             [b'd', table, row, column, bit, ..] => self.damage([table, row, column, bit].map(usize::from))?,
             _ => {}
@@ -117,20 +117,20 @@ impl FuzzedHistory {
         self.database.cache.get_mut().clear();
         // Two changes can cancel out in a short checksum.
         if table.starts_with("event_") && !was_damaged {
-            let is_complete = self.scan()? == self.retained(|_| true);
-            assert!(is_complete || self.database.take_damage(), "an event was lost without a report");
+            let is_complete = self.scan()? == self.retained_identities(|_| true);
+            assert!(is_complete || self.database.take_damage_flag(), "an event was lost without a report");
         }
         Ok(())
     }
 
     /// Returns the identities of the events that an intact database must have.
-    fn retained(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<i64> {
+    fn retained_identities(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<i64> {
         let events = (0..).zip(&self.appended).skip(self.database.bounds().removed as usize);
         events.filter(|(_, (_, session))| session.is_some_and(&is_wanted)).map(|(identity, _)| identity).collect()
     }
 
     /// Returns the identity of an event that was read as intact, and checks its text.
-    fn verified(&self, identity: i64, text: StoredText<'_>) -> Option<i64> {
+    fn verify_event(&self, identity: i64, text: StoredText<'_>) -> Option<i64> {
         let StoredText::Intact(text, _) = text else { return None };
         assert_eq!(text, self.appended[identity as usize].0, "a changed text was read as intact");
         Some(identity)
@@ -138,9 +138,9 @@ impl FuzzedHistory {
 
     fn scan(&self) -> HistoryResult<Vec<i64>> {
         let mut found = Vec::new();
-        self.database.scan(0, &EveryEvent, &mut |event| {
+        self.database.scan(0, &AllEventsQuery, &mut |event| {
             if let ScannedEvent::Wanted(_, place, text) = event {
-                found.extend(self.verified(place.identity, text));
+                found.extend(self.verify_event(place.identity, text));
             }
             true
         })?;
@@ -149,28 +149,36 @@ impl FuzzedHistory {
 
     /// Reads all events in order of arrival, and then through each session's index.
     fn check(&mut self) -> HistoryResult<()> {
-        self.database.refresh()?;
-        assert!(self.scan()? == self.retained(|_| true) || self.is_damaged, "the scan returns the wrong events");
-        let (listed, _) = self.database.latest_sessions(u64::MAX, SESSIONS.len(), &EveryEvent)?;
+        self.database.reload_if_stale()?;
+        assert!(
+            self.scan()? == self.retained_identities(|_| true) || self.is_damaged,
+            "the scan returns the wrong events"
+        );
+        let (listed, _) = self.database.latest_sessions(u64::MAX, SESSIONS.len(), &AllEventsQuery)?;
         for name in SESSIONS {
             let (mut found, mut count) = (Vec::new(), 0);
             if let Some(session) = self.database.session(name)? {
-                count = self.database.count(&session, &EveryEvent)?.unwrap_or(0);
-                self.database.events(&session, PlaceOrder::After(None), &EveryEvent, &mut |item, text| {
-                    if let ScannedPlace::Wanted(place) = item {
-                        found.extend(self.verified(place.identity, text));
-                    }
-                    true
-                })?;
+                count = self.database.count_matching_events(&session, &AllEventsQuery)?.unwrap_or(0);
+                self.database.visit_session_events(
+                    &session,
+                    ScanOrder::After(None),
+                    &AllEventsQuery,
+                    &mut |item, text| {
+                        if let ScannedEntry::Wanted(place) = item {
+                            found.extend(self.verify_event(place.identity, text));
+                        }
+                        true
+                    },
+                )?;
             }
             if !self.is_damaged {
                 found.sort_unstable();
-                assert_eq!(found, self.retained(|of| of == name));
+                assert_eq!(found, self.retained_identities(|of| of == name));
                 assert_eq!(count, found.len() as u64);
                 assert_eq!(listed.iter().any(|(_, listed)| **listed == *name), count > 0);
             }
         }
-        assert!(!self.database.take_damage() || self.is_damaged, "an intact database reports damage");
+        assert!(!self.database.take_damage_flag() || self.is_damaged, "an intact database reports damage");
         Ok(())
     }
 }

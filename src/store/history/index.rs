@@ -8,11 +8,11 @@
 use std::sync::Arc;
 
 use super::HistoryDatabase;
+use super::arrival_chunks::ChunkEntry;
 use super::by_recency::ZONE_ARRIVALS;
-use super::chunks::ChunkEntry;
 use super::digest::EventDigest;
-use super::rows::{EventPlace, HistoryResult, IncomingEvent, NO_PLACEMENT, PlaceOrder, StoredSession};
-use super::schema::corruption;
+use super::rows::{HistoryResult, IncomingEvent, IndexEntry, NO_PLACEMENT, ScanOrder, StoredSession};
+use super::schema::corruption_error;
 
 /// The most events that startup must read again after a crash.
 pub(super) const INDEX_LAG: u64 = if cfg!(test) { 24 } else { 128 << 10 };
@@ -39,7 +39,7 @@ const SAME_POSITION_MAX: usize = 1024;
 pub(super) struct UnindexedSession {
     /// The summary, including `waiting`.
     session: StoredSession,
-    waiting: Vec<EventPlace>,
+    waiting: Vec<IndexEntry>,
     /// The identities of the latest events in the session's blocks.
     recent: Box<[i64]>,
     /// The session's key in the queue.
@@ -58,7 +58,7 @@ impl UnindexedSession {
     }
 
     /// Adds an entry. Returns whether it sorts after all earlier ones and repeats no position.
-    pub(super) fn add(&mut self, place: EventPlace) -> bool {
+    pub(super) fn add(&mut self, place: IndexEntry) -> bool {
         let session = &mut self.session;
         let is_in_order = !place.is_sequenced || place.placement > session.highest;
         if place.is_sequenced && (session.lowest == NO_PLACEMENT || place.placement < session.lowest) {
@@ -73,7 +73,7 @@ impl UnindexedSession {
 }
 
 impl HistoryDatabase {
-    pub(super) fn waiting(&self, session: &StoredSession) -> &[EventPlace] {
+    pub(super) fn unindexed_entries(&self, session: &StoredSession) -> &[IndexEntry] {
         self.unindexed.get(&session.name).map_or(&[], |open| &open.waiting)
     }
 
@@ -94,11 +94,11 @@ impl HistoryDatabase {
             return Ok(false);
         };
         let (mut is_found, mut compared) = (open.waiting.iter().any(|own| is_same(own.identity, own.arrival)), 0);
-        self.blocks(open.session.id, PlaceOrder::Before(Some((position, u64::MAX))), &mut |block| {
+        self.visit_blocks(open.session.id, ScanOrder::Before(Some((position, u64::MAX))), &mut |block| {
             if is_found || block.last.0 < position {
                 return Ok(false);
             }
-            for place in self.places_in(&block)?.iter().filter(|place| place.placement == position) {
+            for place in self.block_entries(&block)?.iter().filter(|place| place.placement == position) {
                 is_found |= is_same(place.identity, place.arrival);
                 compared += 1;
             }
@@ -116,24 +116,24 @@ impl HistoryDatabase {
             self.index_session(&oldest)?;
         }
         if let Some(session) = self.session_row(event.session)? {
-            return self.enqueue(session, arrival);
+            return self.enqueue_for_indexing(session, arrival);
         }
         let mut session = StoredSession::new(arrival, event.session.into(), event.agent);
         session.principal = event.principal;
         self.create_session(&mut session)?;
         self.new_sessions += 1;
-        self.enqueue(session, arrival)
+        self.enqueue_for_indexing(session, arrival)
     }
 
     /// Returns the identities of the latest retained events in a session's blocks.
     fn recent_identities(&self, session: &StoredSession) -> rusqlite::Result<Box<[i64]>> {
         let (mut recent, removed) = (Vec::with_capacity(RECENT_MIN), self.bounds.removed);
         if session.last_arrival() > removed {
-            self.blocks(session.id, PlaceOrder::Before(None), &mut |block| {
+            self.visit_blocks(session.id, ScanOrder::Before(None), &mut |block| {
                 if block.digest.last_arrival() <= removed {
                     return Ok(session.is_disordered);
                 }
-                let retained = self.places_in(&block)?.into_iter().rev().filter(|place| place.arrival > removed);
+                let retained = self.block_entries(&block)?.into_iter().rev().filter(|place| place.arrival > removed);
                 recent.extend(retained.take(RECENT_MIN - recent.len()).map(|place| place.identity));
                 Ok(recent.len() < RECENT_MIN)
             })?;
@@ -141,10 +141,11 @@ impl HistoryDatabase {
         Ok(recent[..].into())
     }
 
-    fn enqueue(&mut self, session: StoredSession, queued_at: u64) -> rusqlite::Result<()> {
+    fn enqueue_for_indexing(&mut self, session: StoredSession, queued_at: u64) -> rusqlite::Result<()> {
         let recent = self.recent_identities(&session)?;
         let name = Arc::clone(&session.name);
-        let bytes = OPEN_SESSION_BYTES + name.len() + size_of_val(session.digest.counts()) + size_of_val(&*recent);
+        let bytes =
+            OPEN_SESSION_BYTES + name.len() + size_of_val(session.digest.label_counts()) + size_of_val(&*recent);
         self.open_bytes += bytes;
         self.index_queue.insert(queued_at, Arc::clone(&name));
         self.unindexed.insert(name, UnindexedSession { session, waiting: Vec::new(), recent, queued_at, bytes });
@@ -152,19 +153,19 @@ impl HistoryDatabase {
     }
 
     /// Returns an arrival number up to which every event is in a block or waits for one.
-    fn entered_until(&self) -> u64 {
+    fn indexed_or_queued_until(&self) -> u64 {
         self.migrated_until.unwrap_or(self.bounds.last)
     }
 
     /// Returns an arrival number up to which every event is in a block.
     pub(super) fn indexed_until(&self) -> u64 {
-        self.index_queue.first_key_value().map_or(self.entered_until(), |(queued_at, _)| queued_at - 1)
+        self.index_queue.first_key_value().map_or(self.indexed_or_queued_until(), |(queued_at, _)| queued_at - 1)
     }
 
     /// Returns whether entries have waited for more than `lag` events or [`SEGMENT_LAG`] segments, or take too much
     /// memory.
-    pub(super) fn must_index(&self, lag: u64) -> bool {
-        let (indexed, entered) = (self.indexed_until(), self.entered_until());
+    pub(super) fn is_indexing_due(&self, lag: u64) -> bool {
+        let (indexed, entered) = (self.indexed_until(), self.indexed_or_queued_until());
         let lagging = self.segments.range(..=entered).nth_back(SEGMENT_LAG);
         lagging.is_some_and(|(first, _)| indexed + 1 < *first)
             || entered - indexed > lag
@@ -190,15 +191,15 @@ impl HistoryDatabase {
         self.index_queue.remove(&queued_at);
         self.open_bytes -= bytes;
         self.has_unsaved_bounds = true;
-        waiting.iter().for_each(|place| self.labels.on_indexed(place.label));
+        waiting.iter().for_each(|place| self.labels.on_event_indexed(place.label));
         let zone = self.unsaved_zones.entry(session.last_arrival() / ZONE_ARRIVALS);
-        zone.or_insert(EventDigest::EMPTY).cover(&session.digest);
-        if waiting.len() as u64 == session.digest.events() {
+        zone.or_insert(EventDigest::EMPTY).extend_to_cover(&session.digest);
+        if waiting.len() as u64 == session.digest.event_count() {
             self.save_session(&mut session)?;
         } else {
             self.extend_session(&session)?;
         }
-        self.merge_places(&session, waiting)
+        self.merge_index_entries(&session, waiting)
     }
 
     /// Rebuilds the waiting entries from the events after `indexed_until`.
@@ -206,29 +207,29 @@ impl HistoryDatabase {
         let mut newest = Vec::new();
         self.scan_segments(indexed_until, u64::MAX, &mut |row| {
             // Without its session and position, an event's loss could not be reported to those who resume by position.
-            let row = row.map_err(|_| corruption("one of the newest events is missing or unreadable"))?;
+            let row = row.map_err(|_| corruption_error("one of the newest events is missing or unreadable"))?;
             newest.push((row.head.session, row.head.place));
             Ok(true)
         })?;
-        newest.into_iter().try_for_each(|(session, place)| self.reenter(session, place).map(drop))
+        newest.into_iter().try_for_each(|(session, place)| self.reindex_event(session, place).map(drop))
     }
 
     /// Adds a stored event to the indexes that lack it. Returns its session's name if that must now be indexed.
-    pub(super) fn reenter(&mut self, session: u64, place: EventPlace) -> rusqlite::Result<Option<Arc<str>>> {
-        let EventPlace { arrival, label, time_ms, .. } = place;
+    pub(super) fn reindex_event(&mut self, session: u64, place: IndexEntry) -> rusqlite::Result<Option<Arc<str>>> {
+        let IndexEntry { arrival, label, time_ms, .. } = place;
         self.bounds.last = self.bounds.last.max(arrival);
         self.last_stored = self.last_stored.max(arrival);
         self.chunk.add(ChunkEntry { arrival, session, label }, time_ms);
-        let Some(name) = self.name_of(session)? else { return Ok(None) };
+        let Some(name) = self.session_name(session)? else { return Ok(None) };
         if !self.unindexed.contains_key(&name) {
             let select = "SELECT 1 FROM session WHERE id = ?1 AND max(last_arrival, removed_arrival) < ?2";
             let is_new = self.connection.prepare_cached(select)?.exists([session, arrival].map(u64::cast_signed))?;
             if is_new && let Some(row) = self.session_row(&name)? {
-                self.enqueue(row, arrival)?;
+                self.enqueue_for_indexing(row, arrival)?;
             }
         }
         let Some(open) = self.unindexed.get_mut(&name) else { return Ok(None) };
-        self.labels.on_waiting(label);
+        self.labels.on_event_queued(label);
         if !open.add(place) {
             self.bounds.disordered = self.bounds.disordered.max(arrival);
         }

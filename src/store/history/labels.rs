@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, params};
 
-use super::packing::{BlobReader, BlobWriter, blob};
+use super::blob_encoding::{BlobReader, BlobWriter, blob_column};
 
 pub(super) type LabelId = u16;
 pub(super) const UNLABELLED: LabelId = 0;
@@ -19,7 +19,7 @@ const LABELS_MAX: usize = WHOLE_LABELS_MAX + WHOLE_LABELS_MAX / 4;
 const LABEL_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Default)]
-struct LabelUse {
+struct LabelUsage {
     /// `None` if the number is free, or its row is damaged.
     text: Option<Arc<str>>,
     /// The events in blocks. Only this count is stored.
@@ -29,7 +29,7 @@ struct LabelUse {
 
 #[derive(Debug, Default)]
 pub(super) struct LabelTable {
-    uses: Vec<LabelUse>,
+    uses: Vec<LabelUsage>,
     ids: HashMap<Arc<str>, LabelId>,
     free: BTreeSet<LabelId>,
     unsaved: BTreeSet<LabelId>,
@@ -37,16 +37,16 @@ pub(super) struct LabelTable {
 
 impl LabelTable {
     pub(super) fn load(connection: &Connection) -> rusqlite::Result<Self> {
-        let uses = vec![LabelUse::default(); LABELS_MAX + 1];
+        let uses = vec![LabelUsage::default(); LABELS_MAX + 1];
         let mut table = Self { uses, free: (1..=LABELS_MAX as LabelId).collect(), ..Self::default() };
         let mut statement = connection.prepare("SELECT id, content FROM label WHERE id BETWEEN 1 AND ?1")?;
         let mut rows = statement.query([LABELS_MAX as i64])?;
         while let Some(row) = rows.next()? {
             let id: LabelId = row.get(0)?;
             table.free.remove(&id);
-            if let Some(mut reader) = BlobReader::new(blob(row, 1), id.into())
-                && let Some(indexed) = reader.number()
-                && let Ok(text) = str::from_utf8(reader.rest())
+            if let Some(mut reader) = BlobReader::new(blob_column(row, 1), id.into())
+                && let Some(indexed) = reader.read_varint()
+                && let Ok(text) = str::from_utf8(reader.remaining())
             {
                 table.insert(id, text.into(), indexed);
             }
@@ -56,7 +56,7 @@ impl LabelTable {
 
     fn insert(&mut self, id: LabelId, text: Arc<str>, indexed: u64) {
         self.ids.insert(Arc::clone(&text), id);
-        self.uses[usize::from(id)] = LabelUse { text: Some(text), indexed, waiting: 0 };
+        self.uses[usize::from(id)] = LabelUsage { text: Some(text), indexed, waiting: 0 };
     }
 
     pub(super) fn text(&self, id: LabelId) -> Option<&str> {
@@ -64,7 +64,7 @@ impl LabelTable {
     }
 
     /// Returns the number for a label, and adds the label if it is new.
-    pub(super) fn number(&mut self, text: &str) -> LabelId {
+    pub(super) fn intern(&mut self, text: &str) -> LabelId {
         let whole = self.find_or_add(text, WHOLE_LABELS_MAX);
         whole.or_else(|| self.find_or_add(text.split_once('\n')?.0, LABELS_MAX)).unwrap_or(UNLABELLED)
     }
@@ -82,7 +82,7 @@ impl LabelTable {
         Some(id)
     }
 
-    pub(super) fn on_waiting(&mut self, id: LabelId) {
+    pub(super) fn on_event_queued(&mut self, id: LabelId) {
         if let Some(used) = self.uses.get_mut(usize::from(id)) {
             used.waiting += 1;
             // If damage has removed the label's row, its number must not go to another label.
@@ -92,7 +92,7 @@ impl LabelTable {
         }
     }
 
-    pub(super) fn on_indexed(&mut self, id: LabelId) {
+    pub(super) fn on_event_indexed(&mut self, id: LabelId) {
         if let Some(used) = self.uses.get_mut(usize::from(id)) {
             used.waiting -= 1;
             used.indexed += 1;
@@ -100,7 +100,7 @@ impl LabelTable {
         }
     }
 
-    pub(super) fn on_removed(&mut self, id: LabelId) {
+    pub(super) fn on_event_removed(&mut self, id: LabelId) {
         if let Some(used) = self.uses.get_mut(usize::from(id)) {
             used.indexed = used.indexed.saturating_sub(1);
             self.unsaved.insert(id);
@@ -117,8 +117,8 @@ impl LabelTable {
                 self.free.insert(id);
             } else if let Some(text) = &used.text {
                 let mut writer = BlobWriter::default();
-                writer.number(used.indexed);
-                writer.bytes(text.as_bytes());
+                writer.write_varint(used.indexed);
+                writer.write_bytes(text.as_bytes());
                 let mut replace = connection.prepare_cached("REPLACE INTO label VALUES (?1, ?2)")?;
                 replace.execute(params![id, writer.finish(id.into())])?;
             }

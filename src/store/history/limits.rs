@@ -20,7 +20,7 @@ pub(crate) struct RetentionLimits {
 
 impl RetentionLimits {
     /// Returns the size at which the write-ahead log is copied into the database. Its file may be twice as large.
-    pub(super) fn log_bytes(self) -> u64 {
+    pub(super) fn wal_checkpoint_bytes(self) -> u64 {
         (self.bytes / 16).min(LOG_BYTES_MAX)
     }
 
@@ -29,22 +29,22 @@ impl RetentionLimits {
     }
 
     /// Returns the bytes that the database file may have. The rest is for the log, which a commit can overfill.
-    pub(super) fn file_bytes(self) -> u64 {
-        self.bytes.saturating_sub(2 * self.log_bytes() + self.segment_bytes() + SMALL_FILES_BYTES)
+    pub(super) fn file_bytes_max(self) -> u64 {
+        self.bytes.saturating_sub(2 * self.wal_checkpoint_bytes() + self.segment_bytes() + SMALL_FILES_BYTES)
     }
 
     /// Returns the bytes in use above which a segment is dropped. The rest is room for the next commits.
-    pub(super) fn used_bytes(self) -> u64 {
-        self.file_bytes().saturating_sub(self.segment_bytes())
+    pub(super) fn used_bytes_max(self) -> u64 {
+        self.file_bytes_max().saturating_sub(self.segment_bytes())
     }
 
     /// Returns the bytes of tombstones above which the oldest are dropped.
-    pub(super) fn tombstone_bytes(self) -> u64 {
+    pub(super) fn tombstone_bytes_max(self) -> u64 {
         (self.bytes / 32).min(TOMBSTONE_BYTES_MAX)
     }
 
     /// Returns for how long a segment takes events.
-    pub(super) fn segment_ms(self) -> u64 {
+    pub(super) fn segment_duration_ms(self) -> u64 {
         (self.age_ms() / SEGMENTS).max(1)
     }
 

@@ -7,10 +7,10 @@
 use rusqlite::{OptionalExtension, Row};
 
 use super::HistoryDatabase;
+use super::arrival_chunks::ChunkEntry;
 use super::checksum::StoredText;
-use super::chunks::ChunkEntry;
 use super::index::INDEX_LAG;
-use super::rows::{EventPlace, HistoryResult, NO_PLACEMENT, StoredSession, unsigned};
+use super::rows::{HistoryResult, IndexEntry, NO_PLACEMENT, StoredSession, read_u64_column};
 
 /// The sessions or events of one commit.
 const STEP_ROWS: usize = if cfg!(test) { 7 } else { 4096 };
@@ -20,12 +20,12 @@ pub(crate) type EventLabeller<'a> = dyn FnMut(&[u8]) -> String + 'a;
 
 impl HistoryDatabase {
     /// Takes one step of the migration. Returns whether there was any work.
-    pub(super) fn migrate_some(&mut self, label_of: &mut EventLabeller<'_>) -> HistoryResult<bool> {
+    pub(super) fn migrate_step(&mut self, label_of: &mut EventLabeller<'_>) -> HistoryResult<bool> {
         let Some(done) = self.migrated_until else { return Ok(false) };
-        self.remove(|database| {
+        self.commit_removal(|database| {
             if database.connection.table_exists(None, "old_session")? {
                 database.migrate_sessions()?;
-            } else if database.must_index(INDEX_LAG) || !database.migrate_events(done, label_of)? {
+            } else if database.is_indexing_due(INDEX_LAG) || !database.migrate_events(done, label_of)? {
                 if database.unindexed.is_empty() {
                     return Ok(database.end_migration()?);
                 }
@@ -41,7 +41,11 @@ impl HistoryDatabase {
         let select = "SELECT id, name, agent, lowest_epoch, lowest_seq, removed_epoch, removed_seq, \
                       removed_unsequenced FROM old_session ORDER BY id LIMIT 1";
         for _ in 0..STEP_ROWS {
-            let next = self.connection.prepare_cached(select)?.query_row([], |row| self.old_session(row)).optional()?;
+            let next = self
+                .connection
+                .prepare_cached(select)?
+                .query_row([], |row| self.decode_legacy_session(row))
+                .optional()?;
             let Some(mut session) = next else { return self.connection.execute_batch("DROP TABLE old_session") };
             self.create_session(&mut session)?;
             let delete = "DELETE FROM old_session WHERE id = ?1";
@@ -50,15 +54,15 @@ impl HistoryDatabase {
         Ok(())
     }
 
-    fn old_session(&self, row: &Row<'_>) -> rusqlite::Result<StoredSession> {
-        let mut session = StoredSession::new(unsigned(row, 0)?, row.get(1)?, unsigned(row, 2)?);
+    fn decode_legacy_session(&self, row: &Row<'_>) -> rusqlite::Result<StoredSession> {
+        let mut session = StoredSession::new(read_u64_column(row, 0)?, row.get(1)?, read_u64_column(row, 2)?);
         session.lowest = (row.get(3)?, row.get(4)?);
         session.removed = row.get::<_, Option<i64>>(5)?.zip(row.get(6)?).zip(row.get(7)?);
         if session.id <= self.bounds.removed {
-            let select = format!("SELECT {} FROM place WHERE session = ?1 AND arrival <= ?2", EventPlace::COLUMNS);
+            let select = format!("SELECT {} FROM place WHERE session = ?1 AND arrival <= ?2", IndexEntry::COLUMNS);
             let mut statement = self.connection.prepare_cached(&select)?;
             let values = [session.id, self.bounds.removed].map(u64::cast_signed);
-            for place in statement.query_map(values, EventPlace::of_row)? {
+            for place in statement.query_map(values, IndexEntry::from_row)? {
                 let place = place?;
                 session.removed = session.removed.max(Some((place.placement, !place.is_sequenced)));
             }
@@ -72,7 +76,7 @@ impl HistoryDatabase {
     fn migrate_events(&mut self, mut done: u64, label_of: &mut EventLabeller<'_>) -> rusqlite::Result<bool> {
         let (mut events, mut bytes, begun) = (Vec::new(), 0, done);
         self.scan_segments(done, u64::MAX, &mut |row| {
-            match row.map(|row| (row.head, row.text())) {
+            match row.map(|row| (row.head, row.verified_text())) {
                 Ok((_, StoredText::Erased)) => {}
                 Ok((head, StoredText::Damaged)) => events.push((head.session, head.place, String::new())),
                 Ok((head, StoredText::Intact(json, _))) => {
@@ -86,8 +90,8 @@ impl HistoryDatabase {
         })?;
         for (session, place, label) in events {
             self.rotate_chunk()?;
-            let label = self.labels.number(&label);
-            if let Some(full) = self.reenter(session, EventPlace { label, ..place })? {
+            let label = self.labels.intern(&label);
+            if let Some(full) = self.reindex_event(session, IndexEntry { label, ..place })? {
                 self.index_session(&full)?;
             }
         }
@@ -97,19 +101,19 @@ impl HistoryDatabase {
     }
 
     /// Returns entries for the damaged rows in `(after, until]`, so that reads continue to report them.
-    fn missing_events(&self, after: u64, until: u64) -> rusqlite::Result<Vec<(u64, EventPlace, String)>> {
+    fn missing_events(&self, after: u64, until: u64) -> rusqlite::Result<Vec<(u64, IndexEntry, String)>> {
         // Only a damaged file needs this index.
-        self.run("CREATE INDEX IF NOT EXISTS place_by_arrival ON place (arrival)")?;
+        self.execute_statement("CREATE INDEX IF NOT EXISTS place_by_arrival ON place (arrival)")?;
         let mut statement = self.connection.prepare_cached(&format!(
             "SELECT {}, session FROM place INDEXED BY place_by_arrival \
              WHERE arrival > ?1 AND arrival <= ?2 ORDER BY arrival",
-            EventPlace::COLUMNS
+            IndexEntry::COLUMNS
         ))?;
         let listed = statement.query_map([after, until].map(u64::cast_signed), |row| {
-            Ok((unsigned(row, 6)?, EventPlace::of_row(row)?, String::new()))
+            Ok((read_u64_column(row, 6)?, IndexEntry::from_row(row)?, String::new()))
         })?;
         let ChunkEntry { arrival, session, .. } = ChunkEntry::missing(until);
-        listed.chain([Ok((session, EventPlace { arrival, ..EventPlace::default() }, String::new()))]).collect()
+        listed.chain([Ok((session, IndexEntry { arrival, ..IndexEntry::default() }, String::new()))]).collect()
     }
 
     fn end_migration(&mut self) -> rusqlite::Result<()> {

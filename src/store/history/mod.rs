@@ -1,8 +1,8 @@
 //! `history.db`: the activity relay's stored events (`docs/guide/durability.md`).
 //!
 //! Events are appended in order of arrival to *segments*, which are tables that expire whole or are replaced by a
-//! thinner copy (`thinning.rs`). Three indexes lead to them: by session and position (`blocks.rs`), by arrival
-//! (`chunks.rs`) and by a session's last event (`by_recency.rs`). Each groups its entries under digests, by which a
+//! thinner copy (`fair_eviction.rs`). Three indexes lead to them: by session and position (`index_blocks.rs`), by arrival
+//! (`arrival_chunks.rs`) and by a session's last event (`by_recency.rs`). Each groups its entries under digests, by which a
 //! query skips what it does not want.
 //!
 //! Updating the indexes with every commit would rewrite one page per session, so the newest entries wait in memory and
@@ -11,24 +11,28 @@
 //!
 //! Invariant: outside a transaction, the fields of [`HistoryDatabase`] agree with the file, unless `is_stale` is set.
 
-mod absence;
 mod append;
+mod arrival_chunks;
 mod backup;
-mod blocks;
+mod blob_encoding;
 mod by_arrival;
 mod by_position;
 mod by_recency;
 mod checksum;
-mod chunks;
 mod digest;
+mod disabled_runs;
+mod disk_space;
 mod erase;
+mod fair_eviction;
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
 mod index;
+mod index_blocks;
 mod labels;
 mod limits;
+mod maintenance;
 mod migrate;
-mod packing;
+mod principal_usage;
 mod query;
 mod questions;
 mod read;
@@ -38,13 +42,9 @@ mod schema;
 mod scrub;
 mod segments;
 mod sessions;
-mod shares;
-mod space;
 mod sweep;
 #[cfg(test)]
 mod tests;
-mod thinning;
-mod upkeep;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -57,16 +57,17 @@ use rusqlite::{Connection, params};
 use super::StoreError;
 use super::directory::{self, DataDirectory};
 use crate::base::mutex::lock;
-use absence::AbsenceStage;
-pub(crate) use absence::HistoryAbsence;
-pub(super) use backup::{mark_copy, open_original};
+use arrival_chunks::ArrivalChunk;
+pub(super) use backup::{mark_gap_in_copy, open_original};
 pub(crate) use by_arrival::ScannedEvent;
-pub(crate) use by_position::ScannedPlace;
-pub(crate) use by_recency::OldestSearch;
+pub(crate) use by_position::ScannedEntry;
+pub(crate) use by_recency::OldestSessionsSearch;
 pub(crate) use checksum::StoredText;
-use chunks::ArrivalChunk;
 use digest::EventDigest;
+pub(crate) use disabled_runs::DisabledRun;
+use disabled_runs::DisabledRunStage;
 pub(crate) use erase::OwnerId;
+use fair_eviction::{ThinnedRange, ThinningStage};
 use index::UnindexedSession;
 use labels::LabelTable;
 pub(crate) use limits::RetentionLimits;
@@ -75,14 +76,13 @@ pub(crate) use query::{IndexQuery, NamePattern};
 pub(crate) use questions::{QuestionChange, QuestionLoss, QuestionRow};
 use read::RowCache;
 pub(crate) use rows::{
-    ArrivalBounds, EventPlace, HistoryError, HistoryResult, IncomingEvent, NO_PLACEMENT, PlaceKey, PlaceOrder,
-    Placement, ProcessRow, RemovalCause, RemovedAmount, StoredSession,
+    ArrivalBounds, HistoryError, HistoryResult, IncomingEvent, IndexEntry, IndexKey, NO_PLACEMENT, ProcessRow,
+    RemovalCause, RemovedAmount, ScanOrder, SortPosition, StoredSession,
 };
 pub(super) use schema::NEWEST_SCHEMA;
 pub(crate) use schema::PAGE_BYTES;
 use scrub::ScrubStage;
 use segments::SegmentTable;
-use thinning::{ThinnedRange, ThinningStage};
 
 /// The database's name in the data directory.
 pub(crate) const HISTORY_FILE: &str = "history.db";
@@ -105,13 +105,13 @@ pub(crate) struct HistoryDatabase {
     bounds: ArrivalBounds,
     /// The arrival number of the last event that was stored, or 0.
     last_stored: u64,
-    /// Whether a query has met a damaged event since [`HistoryDatabase::take_damage`].
+    /// Whether a query has met a damaged event since [`HistoryDatabase::take_damage_flag`].
     has_met_damage: Cell<bool>,
     /// Whether the next commit must write `bounds`, because they cannot be derived from the events.
     has_unsaved_bounds: bool,
     /// The processes that the next commit must record.
     new_processes: Vec<ProcessRow>,
-    absence: AbsenceStage,
+    absence: DisabledRunStage,
     /// The segments by their lowest possible arrival number.
     segments: BTreeMap<u64, SegmentTable>,
     /// The time of day at which this process last checked the age limit.
@@ -142,7 +142,7 @@ pub(crate) struct HistoryDatabase {
     removals: [RemovedAmount; 3],
     thinning: Option<ThinningStage>,
     thinned: ThinnedRange,
-    /// Whether the table `share` has changed since [`HistoryDatabase::take_shares`].
+    /// Whether the table `share` has changed since [`HistoryDatabase::take_principal_usage`].
     has_new_shares: bool,
     last_heaviest: Option<u64>,
     cache: RefCell<RowCache>,
@@ -165,7 +165,7 @@ pub(crate) struct HistoryDatabase {
     is_stale: bool,
     /// Whether a commit may not have reached the disk yet.
     is_unsynced: bool,
-    /// The unreported failure of a [`HistoryDatabase::log_syncer`].
+    /// The unreported failure of a [`HistoryDatabase::wal_sync_callback`].
     log_failure: Arc<Mutex<Option<StoreError>>>,
     #[cfg(test)]
     fails_commits: bool,
@@ -181,21 +181,21 @@ impl HistoryDatabase {
         let mut directory = DataDirectory::create_and_lock(path, LOCK)?;
         let file = path.join(HISTORY_FILE);
         // A first start that was interrupted leaves an empty file too, so the relay must not refuse it.
-        if is_emptied(&file)? {
+        if is_empty_database_file(&file)? {
             tracing::warn!(
                 path = %file.display(),
                 "history.db is empty, so the history begins again; if it held events, restore a backup"
             );
         }
         directory::create_private(&file)?;
-        let connection = schema::open(&file, limits.log_bytes())?;
-        directory.watch(&file);
+        let connection = schema::open(&file, limits.wal_checkpoint_bytes())?;
+        directory.watch_database_files(&file);
         let mut database = Self::new(connection, directory, limits);
         database.load().map_err(|error| schema::open_error(&file, error))?;
         if database.migrated_until.is_some() && !database.segments.is_empty() {
             tracing::info!(path = %file.display(), "indexing the history of an earlier version before the relay starts");
         }
-        database.make_ready(label_of).map_err(|error| {
+        database.complete_migration(label_of).map_err(|error| {
             let reason =
                 format!("cannot index the history: {error}; check the free space, and start again to continue");
             StoreError::Directory(file, std::io::Error::other(reason))
@@ -204,11 +204,11 @@ impl HistoryDatabase {
     }
 
     /// Completes the migration of a database that has just been opened.
-    fn make_ready(&mut self, label_of: &mut EventLabeller<'_>) -> HistoryResult<()> {
-        self.refresh()?;
+    fn complete_migration(&mut self, label_of: &mut EventLabeller<'_>) -> HistoryResult<()> {
+        self.reload_if_stale()?;
         self.load_session_count();
-        while self.migrate_some(label_of)? {}
-        self.checked_size = self.size()?.1;
+        while self.migrate_step(label_of)? {}
+        self.checked_size = self.file_and_used_bytes()?.1;
         Ok(())
     }
 
@@ -223,7 +223,7 @@ impl HistoryDatabase {
             has_met_damage: Cell::new(false),
             has_unsaved_bounds: false,
             new_processes: Vec::new(),
-            absence: AbsenceStage::Unread,
+            absence: DisabledRunStage::Unread,
             segments: BTreeMap::new(),
             clock_ms: None,
             segment_bytes: 0,
@@ -280,7 +280,7 @@ impl HistoryDatabase {
         let select = "SELECT last_arrival, removed_until, erased_until, disordered_until, forgotten_until, \
                       indexed_until, last_stored, tombstone_bytes, needs_scrub FROM state";
         let indexed_until = self.connection.query_row(select, [], |row| {
-            let number = |column| rows::unsigned(row, column);
+            let number = |column| rows::read_u64_column(row, column);
             self.bounds = ArrivalBounds {
                 last: number(0)?,
                 removed: number(1)?,
@@ -292,7 +292,7 @@ impl HistoryDatabase {
             number(5)
         })?;
         if self.bounds.removed > self.bounds.last || i64::try_from(self.bounds.last).is_err() {
-            return Err(schema::corruption(CONTRADICTION));
+            return Err(schema::corruption_error(CONTRADICTION));
         }
         self.names.get_mut().clear();
         self.cache.get_mut().clear();
@@ -302,8 +302,8 @@ impl HistoryDatabase {
         self.open_bytes = 0;
         self.labels = LabelTable::load(&self.connection)?;
         self.load_segments()?;
-        self.load_scrub()?;
-        self.load_thinning()?;
+        self.load_scrub_state()?;
+        self.load_thinning_state()?;
         self.load_chunk(indexed_until.min(self.last_stored))?;
         self.migrated_until = self.connection.table_exists(None, "place")?.then_some(indexed_until);
         if self.migrated_until.is_some() {
@@ -316,9 +316,9 @@ impl HistoryDatabase {
             unindexed?;
         }
         if !self.has_consistent_bounds(indexed_until) {
-            return Err(schema::corruption(CONTRADICTION));
+            return Err(schema::corruption_error(CONTRADICTION));
         }
-        self.apply_uncommitted_absence();
+        self.apply_uncommitted_loss();
         self.is_stale = false;
         Ok(())
     }
@@ -336,18 +336,18 @@ impl HistoryDatabase {
 
     /// Begins a transaction for several queries, which would otherwise each take and release a file lock.
     fn begin_reading(&self) -> rusqlite::Result<()> {
-        self.run("BEGIN")
+        self.execute_statement("BEGIN")
     }
 
     fn end_reading(&self) -> rusqlite::Result<()> {
-        if self.connection.is_autocommit() { Ok(()) } else { self.run("ROLLBACK") }
+        if self.connection.is_autocommit() { Ok(()) } else { self.execute_statement("ROLLBACK") }
     }
 
-    fn run(&self, statement: &str) -> rusqlite::Result<()> {
+    fn execute_statement(&self, statement: &str) -> rusqlite::Result<()> {
         self.connection.prepare_cached(statement)?.execute([]).map(drop)
     }
 
-    fn refresh(&mut self) -> rusqlite::Result<()> {
+    fn reload_if_stale(&mut self) -> rusqlite::Result<()> {
         if self.is_stale {
             self.end_reading()?;
             self.load()?;
@@ -357,7 +357,7 @@ impl HistoryDatabase {
 
     /// Runs queries in one transaction.
     pub(crate) fn read<T>(&mut self, queries: impl FnOnce(&Self) -> HistoryResult<T>) -> HistoryResult<T> {
-        self.refresh()?;
+        self.reload_if_stale()?;
         self.begin_reading()?;
         let result = queries(self);
         self.end_reading()?;
@@ -367,9 +367,9 @@ impl HistoryDatabase {
     /// Commits `changes`, or none of them. The commit survives the end of the process at once, and a power failure
     /// after the next [`HistoryDatabase::sync`].
     pub(crate) fn write<T>(&mut self, changes: impl FnOnce(&mut Self) -> HistoryResult<T>) -> HistoryResult<T> {
-        self.directory.check()?;
-        self.refresh()?;
-        self.run("BEGIN IMMEDIATE")?;
+        self.directory.check_files_in_place()?;
+        self.reload_if_stale()?;
+        self.execute_statement("BEGIN IMMEDIATE")?;
         let session_count = self.session_count;
         let result = changes(self).and_then(|value| self.commit().map(|()| value));
         if result.is_err() {
@@ -384,7 +384,7 @@ impl HistoryDatabase {
     fn commit(&mut self) -> HistoryResult<()> {
         self.labels.save(&self.connection)?;
         if !self.unsaved_zones.is_empty() {
-            self.save_zones()?;
+            self.save_zone_digests()?;
             self.save_chunk()?;
         }
         if self.has_unsaved_bounds {
@@ -408,10 +408,10 @@ impl HistoryDatabase {
         if self.fails_commits {
             return Err(HistoryError::new("the test makes commits fail"));
         }
-        self.run("COMMIT")?;
+        self.execute_statement("COMMIT")?;
         self.new_processes.clear();
-        if matches!(self.absence, AbsenceStage::Uncommitted(_)) {
-            self.absence = AbsenceStage::Unsynced;
+        if matches!(self.absence, DisabledRunStage::Uncommitted(_)) {
+            self.absence = DisabledRunStage::Unsynced;
         }
         (self.has_unsaved_bounds, self.is_unsynced) = (false, true);
         Ok(())
@@ -433,14 +433,14 @@ impl HistoryDatabase {
         if let Some(error) = lock(&self.log_failure).take() {
             return Err(error.into());
         }
-        self.finish_synced_absence();
+        self.delete_off_file_if_committed();
         Ok(())
     }
 
     /// Returns a function with which another thread can write the log to the disk. The next [`HistoryDatabase::sync`]
     /// reports its failure, because the kernel may report that only once.
-    pub(crate) fn log_syncer(&self) -> impl Fn() + Send + use<> {
-        let (path, failure) = (self.directory.path_of(LOG_FILE), Arc::clone(&self.log_failure));
+    pub(crate) fn wal_sync_callback(&self) -> impl Fn() + Send + use<> {
+        let (path, failure) = (self.directory.file_path(LOG_FILE), Arc::clone(&self.log_failure));
         move || {
             // A file that cannot be opened, as when descriptors run out, is left to `sync`.
             if let Ok(Err(error)) = directory::try_sync_file(&path) {
@@ -450,7 +450,7 @@ impl HistoryDatabase {
     }
 
     /// Writes all commits to the disk, and empties the write-ahead log.
-    pub(crate) fn empty_log(&mut self) -> HistoryResult<()> {
+    pub(crate) fn truncate_wal(&mut self) -> HistoryResult<()> {
         // Waiting for a reader would hold up every publisher.
         self.connection.busy_timeout(Duration::ZERO)?;
         let is_blocked = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
@@ -458,7 +458,7 @@ impl HistoryDatabase {
         if is_blocked? {
             return Err(HistoryError::new("another process, such as a backup, is reading history.db"));
         }
-        self.finish_synced_absence();
+        self.delete_off_file_if_committed();
         Ok(())
     }
 
@@ -467,7 +467,7 @@ impl HistoryDatabase {
         let select = "SELECT id, cores, key0, key1, began_after, is_imported FROM process ORDER BY number";
         let mut statement = self.connection.prepare(select)?;
         let processes = statement.query_map([], |row| {
-            let number = |column| rows::unsigned(row, column);
+            let number = |column| rows::read_u64_column(row, column);
             let (keys, began_after) = ((number(2)?, number(3)?), number(4)?);
             Ok(ProcessRow { id: number(0)?, cores: row.get(1)?, keys, began_after, is_imported: row.get(5)? })
         })?;
@@ -483,15 +483,15 @@ impl HistoryDatabase {
     #[cfg(any(test, fuzzing))]
     pub(crate) fn in_memory(limits: RetentionLimits) -> Self {
         let connection = Connection::open_in_memory().expect("SQLite opens");
-        schema::prepare(&connection, 0, limits.log_bytes()).expect("the schema is valid");
+        schema::configure_and_migrate(&connection, 0, limits.wal_checkpoint_bytes()).expect("the schema is valid");
         let mut database = Self::new(connection, DataDirectory::placeholder(), limits);
-        database.make_ready(&mut |_| String::new()).expect("an empty database loads");
+        database.complete_migration(&mut |_| String::new()).expect("an empty database loads");
         database
     }
 
     /// Drops what is held in memory, as a crash does.
     #[cfg(test)]
-    pub(crate) fn forget_memory(&mut self) {
+    pub(crate) fn discard_memory_state(&mut self) {
         self.new_processes.clear();
         self.fails_commits = false;
         self.clock_ms = None;
@@ -507,7 +507,7 @@ impl HistoryDatabase {
 }
 
 /// Returns whether a database file exists but is empty. Fails if its log is not empty, which SQLite would delete.
-fn is_emptied(file: &Path) -> Result<bool, StoreError> {
+fn is_empty_database_file(file: &Path) -> Result<bool, StoreError> {
     // SQLite also takes a file of one byte for empty.
     let is_empty = file.metadata().is_ok_and(|file| file.len() <= 1);
     if is_empty && file.with_file_name(LOG_FILE).metadata().is_ok_and(|log| log.len() > 0) {

@@ -11,7 +11,7 @@ use rusqlite::params;
 use super::HistoryDatabase;
 use super::by_arrival::ScannedEvent;
 use super::query::IndexQuery;
-use super::rows::{EventPlace, HistoryResult, Placement, clamped, unsigned};
+use super::rows::{HistoryResult, IndexEntry, SortPosition, clamp_to_i64, read_u64_column};
 
 /// The rows that `spent_call` keeps. The oldest are deleted first.
 const SPENT_CALLS_MAX: i64 = 1024;
@@ -63,7 +63,7 @@ pub(crate) struct QuestionRow {
     pub(crate) arrival: u64,
     /// `None` if the session is gone.
     pub(crate) session: Option<Arc<str>>,
-    pub(crate) placement: Placement,
+    pub(crate) placement: SortPosition,
     pub(crate) principal: u64,
     pub(crate) client: Option<String>,
     /// The highest value among a session's rows is its latest [`QuestionChange::CallApplied`], or 0.
@@ -71,7 +71,7 @@ pub(crate) struct QuestionRow {
 }
 
 impl HistoryDatabase {
-    pub(super) fn insert_question(&self, session: u64, place: &EventPlace, principal: u64) -> rusqlite::Result<()> {
+    pub(super) fn insert_question(&self, session: u64, place: &IndexEntry, principal: u64) -> rusqlite::Result<()> {
         let (epoch, seq) = place.placement;
         let values = [place.arrival.cast_signed(), session.cast_signed(), epoch, seq, principal.cast_signed()];
         let insert = "INSERT OR IGNORE INTO question VALUES (?1, ?2, ?3, ?4, ?5, NULL, 0)";
@@ -79,7 +79,7 @@ impl HistoryDatabase {
     }
 
     /// Gives a row to each request that was stored before the list existed. Does nothing once that has succeeded.
-    pub(crate) fn list_earlier_questions(&mut self, requests: &dyn IndexQuery) -> HistoryResult<()> {
+    pub(crate) fn backfill_questions(&mut self, requests: &dyn IndexQuery) -> HistoryResult<()> {
         if self.connection.query_row("SELECT is_listed FROM question_state", [], |row| row.get(0))? {
             return Ok(());
         }
@@ -105,34 +105,36 @@ impl HistoryDatabase {
         let mut select = self.connection.prepare(select)?;
         let rows = select.query_map([], |row| {
             Ok(QuestionRow {
-                arrival: unsigned(row, 0)?,
-                session: self.name_of(unsigned(row, 1)?)?,
+                arrival: read_u64_column(row, 0)?,
+                session: self.session_name(read_u64_column(row, 1)?)?,
                 placement: (row.get(2)?, row.get(3)?),
-                principal: unsigned(row, 4)?,
+                principal: read_u64_column(row, 4)?,
                 client: row.get(5)?,
-                applied_call: unsigned(row, 6)?,
+                applied_call: read_u64_column(row, 6)?,
             })
         })?;
         Ok(rows.collect::<rusqlite::Result<_>>()?)
     }
 
     /// Returns the session and key of each recent [`QuestionChange::CallSpent`], oldest first, unless it was erased.
-    pub(crate) fn spent_calls(&self) -> HistoryResult<Vec<(Arc<str>, u64)>> {
+    pub(crate) fn question_closing_calls(&self) -> HistoryResult<Vec<(Arc<str>, u64)>> {
         let mut select = self.connection.prepare("SELECT session, call FROM spent_call ORDER BY number")?;
-        let rows = select.query_map([], |row| Ok(self.name_of(unsigned(row, 0)?)?.zip(Some(unsigned(row, 1)?))))?;
+        let rows = select.query_map([], |row| {
+            Ok(self.session_name(read_u64_column(row, 0)?)?.zip(Some(read_u64_column(row, 1)?)))
+        })?;
         Ok(rows.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()?)
     }
 
     /// Returns the recorded loss, unless its requests have expired.
     pub(crate) fn question_loss(&self) -> HistoryResult<QuestionLoss> {
         let loss = self.connection.query_row("SELECT lost_arrival, lost_until_ms FROM question_state", [], |row| {
-            Ok(QuestionLoss { arrival: unsigned(row, 0)?, until_ms: unsigned(row, 1)? })
+            Ok(QuestionLoss { arrival: read_u64_column(row, 0)?, until_ms: read_u64_column(row, 1)? })
         })?;
         Ok(if loss.arrival > self.bounds.removed { loss } else { QuestionLoss::default() })
     }
 
     /// Applies a change. This must run inside [`HistoryDatabase::write`].
-    pub(crate) fn change_question(&self, change: &QuestionChange) -> HistoryResult<()> {
+    pub(crate) fn apply_question_change(&self, change: &QuestionChange) -> HistoryResult<()> {
         match change {
             QuestionChange::Closed(arrival) => {
                 let delete = "DELETE FROM question WHERE arrival = ?1";
@@ -154,7 +156,7 @@ impl HistoryDatabase {
             }
             QuestionChange::Lost(loss) => {
                 let loss = loss.merged(self.question_loss()?);
-                let values = [loss.arrival, loss.until_ms].map(clamped);
+                let values = [loss.arrival, loss.until_ms].map(clamp_to_i64);
                 let update = "UPDATE question_state SET lost_arrival = ?1, lost_until_ms = ?2";
                 self.connection.prepare_cached(update)?.execute(values)?;
             }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::HistoryDatabase;
 use super::checksum::{SegmentRow, SegmentRowHead, StoredText};
-use super::rows::{EventPlace, StoredSession, clamped};
+use super::rows::{IndexEntry, StoredSession, clamp_to_i64};
 
 /// The cache is emptied when it has this many bytes, counting [`CACHED_ROW_BYTES`] and the text for each event.
 const CACHE_BYTES_MAX: usize = 4 << 20;
@@ -37,15 +37,15 @@ type SegmentVisitor<'a> = dyn FnMut(Result<SegmentRow<'_>, u64>) -> rusqlite::Re
 
 impl HistoryDatabase {
     /// Passes the text of a session's event to `visit`.
-    pub(super) fn event<T>(
+    pub(super) fn read_event<T>(
         &self,
         session: &StoredSession,
-        place: EventPlace,
+        place: IndexEntry,
         visit: impl FnOnce(StoredText<'_>) -> T,
     ) -> rusqlite::Result<T> {
-        self.row(session.id, place.arrival, |row| {
+        self.read_row(session.id, place.arrival, |row| {
             // The rows of schema 2 have no label.
-            let row = row.filter(|(own, _)| EventPlace { label: place.label, ..*own } == place);
+            let row = row.filter(|(own, _)| IndexEntry { label: place.label, ..*own } == place);
             self.has_met_damage.set(self.has_met_damage.get() || row.is_none());
             visit(row.map_or(StoredText::Damaged, |(_, text)| text))
         })
@@ -53,11 +53,11 @@ impl HistoryDatabase {
 
     /// Passes a session's row to `visit`, or `None` if it is missing or its head is damaged. `visit` must read no
     /// event.
-    pub(super) fn row<T>(
+    pub(super) fn read_row<T>(
         &self,
         session: u64,
         arrival: u64,
-        visit: impl FnOnce(Option<(EventPlace, StoredText<'_>)>) -> T,
+        visit: impl FnOnce(Option<(IndexEntry, StoredText<'_>)>) -> T,
     ) -> rusqlite::Result<T> {
         if let Some((head, json)) = self.cache.borrow().rows.get(&arrival).filter(|(head, _)| head.session == session) {
             return Ok(visit(Some((head.place, StoredText::Intact(json, head.outline)))));
@@ -65,9 +65,9 @@ impl HistoryDatabase {
         let Some((_, segment)) = self.segments.range(..=arrival).next_back() else { return Ok(visit(None)) };
         let mut statement = self.connection.prepare_cached(&segment.select_one)?;
         let mut rows = statement.query([arrival.cast_signed()])?;
-        let row = rows.next()?.and_then(SegmentRow::of_row).filter(|row| row.head.session == session);
+        let row = rows.next()?.and_then(SegmentRow::from_row).filter(|row| row.head.session == session);
         let Some(row) = row else { return Ok(visit(None)) };
-        let text = row.text();
+        let text = row.verified_text();
         match text {
             StoredText::Intact(json, _) => self.cache.borrow_mut().insert(row.head, json),
             StoredText::Damaged => self.has_met_damage.set(true),
@@ -77,7 +77,7 @@ impl HistoryDatabase {
     }
 
     /// Returns whether a query has met a damaged event since the last call.
-    pub(crate) fn take_damage(&mut self) -> bool {
+    pub(crate) fn take_damage_flag(&mut self) -> bool {
         self.has_met_damage.take()
     }
 
@@ -91,9 +91,9 @@ impl HistoryDatabase {
         let first = self.segments.range(..=done).next_back().map_or(0, |(first, _)| *first);
         for (_, segment) in self.segments.range(first..) {
             let mut statement = self.connection.prepare_cached(&segment.select_after)?;
-            let mut rows = statement.query([clamped(done)])?;
+            let mut rows = statement.query([clamp_to_i64(done)])?;
             while let Some(row) = rows.next()? {
-                let Some(row) = SegmentRow::of_row(row).filter(|row| row.head.place.arrival > done) else { continue };
+                let Some(row) = SegmentRow::from_row(row).filter(|row| row.head.place.arrival > done) else { continue };
                 let arrival = row.head.place.arrival;
                 if arrival - done > row.head.distance {
                     visit(Err(until.min(arrival - row.head.distance)))?;

@@ -7,7 +7,7 @@ use rusqlite::params;
 
 use super::HistoryDatabase;
 use super::by_recency::ZONE_ARRIVALS;
-use super::rows::{HistoryResult, RemovalCause, RemovedAmount, unsigned};
+use super::rows::{HistoryResult, RemovalCause, RemovedAmount, read_u64_column};
 use super::segments::SegmentTable;
 
 impl HistoryDatabase {
@@ -16,7 +16,7 @@ impl HistoryDatabase {
     }
 
     /// Returns the age of the oldest segment from which on no session has lost an event.
-    pub(crate) fn span_ms(&self, now_ms: u64) -> u64 {
+    pub(crate) fn retained_span_ms(&self, now_ms: u64) -> u64 {
         self.retained_segments()
             .find(|(first, _)| **first > self.thinned.until)
             .map_or(0, |(_, oldest)| oldest.age_ms(now_ms))
@@ -24,12 +24,12 @@ impl HistoryDatabase {
 
     /// Expires the segments that are too old.
     pub(crate) fn expire_by_age(&mut self, now_ms: u64) -> HistoryResult<()> {
-        self.refresh()?;
+        self.reload_if_stale()?;
         self.correct_segment_times(now_ms)?;
         let limits = self.limits;
         let is_old = |segment: &SegmentTable| segment.age_ms(now_ms) >= limits.age_ms();
         if self.retained_segments().next().is_some_and(|(_, oldest)| is_old(oldest)) {
-            while self.thin_some()? {}
+            while self.thin_segment_step()? {}
         }
         match self.retained_segments().take_while(|(_, segment)| is_old(segment)).last() {
             Some((&last, _)) => self.expire_until(last, RemovalCause::Age),
@@ -43,9 +43,9 @@ impl HistoryDatabase {
         // The newest segment stays even if it does not fit, because it holds the events that were just accepted.
         let mut segments = self.segments.keys().copied();
         match segments.next().zip(segments.next_back()) {
-            Some((oldest, newest)) if self.size()?.1 > self.limits.used_bytes() => {
+            Some((oldest, newest)) if self.file_and_used_bytes()?.1 > self.limits.used_bytes_max() => {
                 if self.has_principals()? {
-                    return self.remove_heaviest(oldest, newest);
+                    return self.begin_evicting_heaviest_principals(oldest, newest);
                 }
                 self.last_heaviest = None;
                 self.expire_until(oldest, RemovalCause::Size).map(|()| true)
@@ -63,7 +63,7 @@ impl HistoryDatabase {
     pub(super) fn expire_until(&mut self, last: u64, cause: RemovalCause) -> HistoryResult<()> {
         self.cache.get_mut().clear();
         self.has_remains = true;
-        self.remove(|database| {
+        self.commit_removal(|database| {
             let update = "UPDATE segment SET removal_cause = ?2 WHERE first_arrival <= ?1 AND removal_cause IS NULL";
             database.connection.execute(update, params![last.cast_signed(), cause as u8])?;
             for (_, segment) in database.segments.range_mut(..=last) {
@@ -71,7 +71,7 @@ impl HistoryDatabase {
             }
             // Numbers without an event may follow the segment's last one. A cursor there has missed nothing.
             let select = format!("SELECT coalesce(max(arrival), {last} - 1) FROM event_{last}");
-            let arrival = database.connection.query_row(&select, [], |row| unsigned(row, 0))?;
+            let arrival = database.connection.query_row(&select, [], |row| read_u64_column(row, 0))?;
             database.bounds.removed = database.bounds.removed.max(arrival.min(database.segment_end(last)));
             Ok(())
         })
@@ -90,10 +90,10 @@ impl HistoryDatabase {
         let end = self.segment_end(first).min(self.bounds.removed);
         // After a crash, only the rows would show what their sessions have lost.
         if self.indexed_until() < end {
-            return self.index_some();
+            return self.run_indexing_step();
         }
-        let amount = self.remove(|database| {
-            let rows = database.step_of_rows(&format!("event_{first}"), i64::MIN)?;
+        let amount = self.commit_removal(|database| {
+            let rows = database.next_row_batch(&format!("event_{first}"), i64::MIN)?;
             match rows.last() {
                 Some((last, _)) => {
                     let delete = format!("DELETE FROM event_{first} WHERE arrival <= ?1");
@@ -112,7 +112,7 @@ impl HistoryDatabase {
         self.segments.remove(&first);
         self.has_new_shares = true;
         self.delete_chunks(end)?;
-        self.forget_erasures()?;
+        self.delete_expired_erasures()?;
         self.connection.execute_batch(&format!(
             "DROP TABLE event_{first};
              DELETE FROM segment WHERE first_arrival = {first};

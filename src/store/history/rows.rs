@@ -7,37 +7,37 @@ use std::sync::Arc;
 
 use rusqlite::Row;
 
+use super::blob_encoding::blob_column;
 use super::digest::EventDigest;
 use super::labels::{LabelId, UNLABELLED};
-use super::packing::blob;
 use crate::store::StoreError;
 
 /// The `epoch` and `seq` by which an event is sorted: its own, or the session's highest when it arrived.
-pub(crate) type Placement = (i64, i64);
+pub(crate) type SortPosition = (i64, i64);
 /// The placement of an event that arrived before its session had any position.
-pub(crate) const NO_PLACEMENT: Placement = (-1, -1);
+pub(crate) const NO_PLACEMENT: SortPosition = (-1, -1);
 
 /// The placement and arrival number by which a session's events are sorted.
-pub(crate) type PlaceKey = (Placement, u64);
+pub(crate) type IndexKey = (SortPosition, u64);
 
 /// The part of a session to read.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum PlaceOrder {
+pub(crate) enum ScanOrder {
     /// The events above this key, or all, in ascending order.
-    After(Option<PlaceKey>),
+    After(Option<IndexKey>),
     /// The events below this key, or all, in descending order.
-    Before(Option<PlaceKey>),
+    Before(Option<IndexKey>),
 }
 
-impl PlaceOrder {
-    pub(super) fn compare(self, one: PlaceKey, other: PlaceKey) -> Ordering {
+impl ScanOrder {
+    pub(super) fn compare(self, one: IndexKey, other: IndexKey) -> Ordering {
         match self {
             Self::After(_) => one.cmp(&other),
             Self::Before(_) => other.cmp(&one),
         }
     }
 
-    pub(super) fn contains(self, key: PlaceKey) -> bool {
+    pub(super) fn contains(self, key: IndexKey) -> bool {
         let (Self::After(start) | Self::Before(start)) = self;
         start.is_none_or(|start| self.compare(start, key).is_lt())
     }
@@ -134,7 +134,7 @@ pub(crate) struct IncomingEvent<'a> {
     pub(crate) agent: u64,
     /// The key of the scoped principal that published the event, or 0. It is kept if the event begins its session.
     pub(crate) principal: u64,
-    pub(crate) position: Option<Placement>,
+    pub(crate) position: Option<SortPosition>,
     /// A hash of `source` and `id`.
     pub(crate) identity: i64,
     /// The event's `time` in milliseconds since 1970.
@@ -150,8 +150,8 @@ pub(crate) struct IncomingEvent<'a> {
 
 /// An event's entry in its session's index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct EventPlace {
-    pub(crate) placement: Placement,
+pub(crate) struct IndexEntry {
+    pub(crate) placement: SortPosition,
     pub(crate) arrival: u64,
     /// Whether `placement` is the event's own position.
     pub(crate) is_sequenced: bool,
@@ -160,14 +160,14 @@ pub(crate) struct EventPlace {
     pub(super) label: LabelId,
 }
 
-impl EventPlace {
-    /// The columns that [`EventPlace::of_row`] reads.
+impl IndexEntry {
+    /// The columns that [`IndexEntry::from_row`] reads.
     pub(super) const COLUMNS: &str = "epoch, seq, arrival, is_sequenced, identity, time_ms";
 
-    pub(super) fn of_row(row: &Row<'_>) -> rusqlite::Result<Self> {
+    pub(super) fn from_row(row: &Row<'_>) -> rusqlite::Result<Self> {
         Ok(Self {
             placement: (row.get(0)?, row.get(1)?),
-            arrival: unsigned(row, 2)?,
+            arrival: read_u64_column(row, 2)?,
             is_sequenced: row.get(3)?,
             identity: row.get(4)?,
             time_ms: row.get(5)?,
@@ -176,7 +176,7 @@ impl EventPlace {
     }
 
     /// Returns the key by which a session's events are sorted.
-    pub(crate) fn key(&self) -> PlaceKey {
+    pub(crate) fn key(&self) -> IndexKey {
         (self.placement, self.arrival)
     }
 }
@@ -193,10 +193,10 @@ pub(crate) struct StoredSession {
     pub(super) principal: u64,
     pub(super) digest: EventDigest,
     /// The lowest and the highest position ever stored, or [`NO_PLACEMENT`].
-    pub(crate) lowest: Placement,
-    pub(crate) highest: Placement,
+    pub(crate) lowest: SortPosition,
+    pub(crate) highest: SortPosition,
     /// The highest placement that retention has removed, and whether that event had no position of its own.
-    pub(crate) removed: Option<(Placement, bool)>,
+    pub(crate) removed: Option<(SortPosition, bool)>,
     /// The highest arrival number that retention has removed, or 0.
     pub(crate) removed_arrival: u64,
     /// What the stored row contributes to the size of all tombstones.
@@ -205,7 +205,7 @@ pub(crate) struct StoredSession {
     pub(crate) is_disordered: bool,
 }
 
-/// Makes a statement whose rows [`StoredSession::of_row`] reads.
+/// Makes a statement whose rows [`StoredSession::from_row`] reads.
 macro_rules! select_sessions {
     ($condition:literal) => {
         concat!("SELECT session.*, name FROM session JOIN name USING (id) WHERE ", $condition)
@@ -234,17 +234,18 @@ impl StoredSession {
         }
     }
 
-    pub(super) fn of_row(row: &Row<'_>) -> rusqlite::Result<Self> {
-        let (id, arrivals) = (unsigned(row, 0)?, (unsigned(row, 2)?, unsigned(row, Self::LAST_ARRIVAL_COLUMN)?));
+    pub(super) fn from_row(row: &Row<'_>) -> rusqlite::Result<Self> {
+        let (id, arrivals) =
+            (read_u64_column(row, 0)?, (read_u64_column(row, 2)?, read_u64_column(row, Self::LAST_ARRIVAL_COLUMN)?));
         let session = Self {
-            removed_arrival: unsigned(row, 4)?,
+            removed_arrival: read_u64_column(row, 4)?,
             lowest: (row.get(5)?, row.get(6)?),
             highest: (row.get(7)?, row.get(8)?),
             removed: row.get::<_, Option<i64>>(9)?.zip(row.get(10)?).zip(row.get(11)?),
             is_disordered: row.get(12)?,
-            digest: EventDigest::unpack(blob(row, 13), id).unwrap_or_else(|| EventDigest::unknown(arrivals)),
-            principal: unsigned(row, 14)?,
-            ..Self::new(id, row.get(15)?, unsigned(row, 1)?)
+            digest: EventDigest::unpack(blob_column(row, 13), id).unwrap_or_else(|| EventDigest::unknown(arrivals)),
+            principal: read_u64_column(row, 14)?,
+            ..Self::new(id, row.get(15)?, read_u64_column(row, 1)?)
         };
         Ok(Self { counted_bytes: session.tombstone_bytes(), ..session })
     }
@@ -265,11 +266,11 @@ impl StoredSession {
 }
 
 /// Converts a bound on arrival numbers, which may come from a client.
-pub(super) fn clamped(arrival: u64) -> i64 {
+pub(super) fn clamp_to_i64(arrival: u64) -> i64 {
     i64::try_from(arrival).unwrap_or(i64::MAX)
 }
 
 /// Reads a number that was stored with `cast_signed`.
-pub(super) fn unsigned(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
+pub(super) fn read_u64_column(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
     row.get(column).map(i64::cast_unsigned)
 }

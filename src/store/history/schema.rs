@@ -206,12 +206,12 @@ pub(super) fn open(path: &Path, log_bytes: u64) -> Result<Connection, StoreError
     if version > newest {
         return Err(StoreError::Newer(path.to_owned(), version, newest));
     }
-    prepare(&connection, version, log_bytes).map_err(store_error)?;
+    configure_and_migrate(&connection, version, log_bytes).map_err(store_error)?;
     Ok(connection)
 }
 
 /// Returns the error for damage that SQLite itself does not notice.
-pub(super) fn corruption(reason: &str) -> rusqlite::Error {
+pub(super) fn corruption_error(reason: &str) -> rusqlite::Error {
     rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(reason.to_owned()))
 }
 
@@ -230,7 +230,7 @@ pub(super) fn open_error(path: &Path, error: rusqlite::Error) -> StoreError {
 }
 
 /// Applies the settings, and the migrations after `version`.
-pub(super) fn prepare(connection: &Connection, version: i64, log_bytes: u64) -> rusqlite::Result<()> {
+pub(super) fn configure_and_migrate(connection: &Connection, version: i64, log_bytes: u64) -> rusqlite::Result<()> {
     connection.busy_timeout(BUSY_TIMEOUT)?;
     if version == 0 {
         connection.execute_batch(&format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL"))?;

@@ -9,8 +9,8 @@
 use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
-use super::rows::{HistoryResult, unsigned};
-use super::upkeep::STEP_BYTES;
+use super::maintenance::STEP_BYTES;
+use super::rows::{HistoryResult, read_u64_column};
 
 /// The most names that one step copies or deletes in each table.
 const STEP_NAMES: i64 = if cfg!(test) { 16 } else { 2048 };
@@ -24,7 +24,7 @@ pub(super) enum ScrubStage {
 }
 
 impl HistoryDatabase {
-    pub(super) fn load_scrub(&mut self) -> rusqlite::Result<()> {
+    pub(super) fn load_scrub_state(&mut self) -> rusqlite::Result<()> {
         let copying = self.connection.table_exists(None, "new_name")?.then_some(ScrubStage::Copying);
         self.scrub = copying.or(self.connection.table_exists(None, "old_name")?.then_some(ScrubStage::Emptying));
         Ok(())
@@ -33,20 +33,20 @@ impl HistoryDatabase {
     pub(super) fn insert_name(&self, id: u64, name: &str) -> rusqlite::Result<()> {
         // Damage can leave a name without its session. No erasure would find that row once it is replaced.
         let mut select = self.connection.prepare_cached("SELECT id FROM name_order WHERE name = ?1")?;
-        if let Some(orphan) = select.query_row([name], |row| unsigned(row, 0)).optional()? {
+        if let Some(orphan) = select.query_row([name], |row| read_u64_column(row, 0)).optional()? {
             self.delete_name(orphan, name)?;
         }
         let current = ["REPLACE INTO name VALUES (?1, ?2)", "REPLACE INTO name_order VALUES (?1, ?2)"];
         // The copy continues from its highest key, so it finds a higher one itself. A new id is always higher.
         let copy = "REPLACE INTO new_name_order SELECT ?1, ?2 WHERE ?2 < (SELECT max(name) FROM new_name_order)";
-        for insert in current.into_iter().chain(self.is_copying().then_some(copy)) {
+        for insert in current.into_iter().chain(self.is_copying_names().then_some(copy)) {
             self.connection.prepare_cached(insert)?.execute(params![id.cast_signed(), name])?;
         }
         Ok(())
     }
 
     pub(super) fn delete_name(&self, id: u64, name: &str) -> rusqlite::Result<()> {
-        for table in std::iter::once("name").chain(self.is_copying().then_some("new_name")) {
+        for table in std::iter::once("name").chain(self.is_copying_names().then_some("new_name")) {
             self.connection
                 .prepare_cached(&format!("DELETE FROM {table} WHERE id = ?1"))?
                 .execute([id.cast_signed()])?;
@@ -55,12 +55,12 @@ impl HistoryDatabase {
         Ok(())
     }
 
-    fn is_copying(&self) -> bool {
+    fn is_copying_names(&self) -> bool {
         self.scrub == Some(ScrubStage::Copying)
     }
 
     /// Takes the next step. An erasure that begins meanwhile needs another round.
-    pub(super) fn scrub_some(&mut self) -> HistoryResult<()> {
+    pub(super) fn scrub_step(&mut self) -> HistoryResult<()> {
         match self.scrub {
             None => {
                 self.connection.execute_batch(
@@ -87,7 +87,7 @@ impl HistoryDatabase {
             let rest =
                 format!("{table} WHERE {key} >= coalesce({last}, {lowest}) AND {key} IS NOT {last} ORDER BY {key}");
             // The copy must outrun the sessions that publishers begin.
-            let count = self.step_of_names(&rest)? + self.new_sessions;
+            let count = self.next_name_batch_len(&rest)? + self.new_sessions;
             self.connection.execute(&format!("REPLACE INTO new_{table} SELECT * FROM {rest} LIMIT ?1"), [count])?;
             is_complete &= !self.connection.prepare(&format!("SELECT 1 FROM {rest}"))?.exists([])?;
         }
@@ -106,7 +106,7 @@ impl HistoryDatabase {
         for (table, key, _) in NAME_TABLES {
             let rest = format!("old_{table} ORDER BY {key}");
             let delete = format!("DELETE FROM old_{table} WHERE {key} IN (SELECT {key} FROM {rest} LIMIT ?1)");
-            deleted += self.connection.execute(&delete, [self.step_of_names(&rest)?])?;
+            deleted += self.connection.execute(&delete, [self.next_name_batch_len(&rest)?])?;
         }
         if deleted == 0 {
             self.connection.execute_batch("DROP TABLE old_name; DROP TABLE old_name_order")?;
@@ -116,14 +116,14 @@ impl HistoryDatabase {
     }
 
     /// Returns how many of the first names in `rest` make one step.
-    fn step_of_names(&self, rest: &str) -> rusqlite::Result<i64> {
+    fn next_name_batch_len(&self, rest: &str) -> rusqlite::Result<i64> {
         let mut statement = self.connection.prepare(&format!("SELECT octet_length(name) FROM {rest}"))?;
         let (mut rows, mut count, mut bytes) = (statement.query([])?, 0, 0);
         while count < STEP_NAMES
             && bytes < STEP_BYTES / 2
             && let Some(row) = rows.next()?
         {
-            bytes += unsigned(row, 0)?;
+            bytes += read_u64_column(row, 0)?;
             count += 1;
         }
         Ok(count)

@@ -9,9 +9,9 @@ use super::HistoryDatabase;
 use super::append::ROW_BYTES;
 use super::checksum::{ERASED_SUM, SegmentRow};
 use super::limits::RetentionLimits;
-use super::rows::{EventPlace, HistoryResult, RemovalCause, RemovedAmount, unsigned};
+use super::maintenance::STEP_BYTES;
+use super::rows::{HistoryResult, IndexEntry, RemovalCause, RemovedAmount, read_u64_column};
 use super::schema::SEGMENT_COLUMNS;
-use super::upkeep::STEP_BYTES;
 
 /// If the clock advances by more than this between two checks of the age limit, it has jumped.
 const CLOCK_STEP_MS_MAX: u64 = 5000;
@@ -39,7 +39,7 @@ pub(super) struct SegmentTable {
 impl SegmentTable {
     fn new(first: u64, opened_ms: u64, closes_ms: u64, has_labels: bool) -> Self {
         let added = added_columns(has_labels);
-        let select = format!("SELECT {}, {}, {added} FROM event_{first}", EventPlace::COLUMNS, SegmentRow::COLUMNS);
+        let select = format!("SELECT {}, {}, {added} FROM event_{first}", IndexEntry::COLUMNS, SegmentRow::COLUMNS);
         Self {
             opened_ms,
             closes_ms,
@@ -60,12 +60,13 @@ impl SegmentTable {
 
     /// Returns whether this segment may take the events of the next one, without either expiring much later or earlier.
     pub(super) fn can_absorb(&self, next: &Self, limits: RetentionLimits) -> bool {
-        let is_close = next.closes_ms.checked_sub(self.opened_ms).is_some_and(|span| span <= limits.segment_ms());
+        let is_close =
+            next.closes_ms.checked_sub(self.opened_ms).is_some_and(|span| span <= limits.segment_duration_ms());
         self.has_labels && self.removal_cause.is_none() && is_close
     }
 
     fn is_in_future(&self, now_ms: u64, limits: RetentionLimits) -> bool {
-        self.opened_ms.saturating_sub(now_ms) > limits.segment_ms()
+        self.opened_ms.saturating_sub(now_ms) > limits.segment_duration_ms()
     }
 
     /// Returns the age to which the age limit applies.
@@ -84,9 +85,9 @@ impl HistoryDatabase {
         let select = "SELECT first_arrival, opened_ms, closes_ms, doubted_ms, removal_cause FROM segment";
         let mut statement = self.connection.prepare(select)?;
         let segments = statement.query_map([], |row| {
-            let first = unsigned(row, 0)?;
+            let first = read_u64_column(row, 0)?;
             let has_labels = self.connection.column_exists(None, format!("event_{first}").as_str(), "label")?;
-            let mut segment = SegmentTable::new(first, unsigned(row, 1)?, unsigned(row, 2)?, has_labels);
+            let mut segment = SegmentTable::new(first, read_u64_column(row, 1)?, read_u64_column(row, 2)?, has_labels);
             segment.doubted_ms = row.get::<_, i64>(3)?.try_into().unwrap_or(0);
             let cause =
                 |number| if number == RemovalCause::Age as i64 { RemovalCause::Age } else { RemovalCause::Size };
@@ -97,7 +98,7 @@ impl HistoryDatabase {
         self.segment_bytes = match self.segments.last_key_value() {
             Some((first, _)) => {
                 let select = format!("SELECT coalesce(sum(length(json) + {ROW_BYTES}), 0) FROM event_{first}");
-                self.connection.query_row(&select, [], |row| unsigned(row, 0))?
+                self.connection.query_row(&select, [], |row| read_u64_column(row, 0))?
             }
             None => 0,
         };
@@ -113,7 +114,7 @@ impl HistoryDatabase {
         if is_usable && self.segment_bytes < self.limits.segment_bytes() {
             return Ok(());
         }
-        let closes_ms = now_ms + self.limits.segment_ms();
+        let closes_ms = now_ms + self.limits.segment_duration_ms();
         if open.is_some() {
             self.close_newest_segment(now_ms)?;
         }
@@ -155,9 +156,9 @@ impl HistoryDatabase {
     }
 
     /// Returns whether the newest segment would stay open for too long, because the age limit has been lowered.
-    fn closes_too_late(&self, now_ms: u64) -> bool {
+    fn is_segment_open_too_long(&self, now_ms: u64) -> bool {
         self.segments.last_key_value().is_some_and(|(_, newest)| {
-            newest.closes_ms.saturating_sub(now_ms.max(newest.opened_ms)) > self.limits.segment_ms()
+            newest.closes_ms.saturating_sub(now_ms.max(newest.opened_ms)) > self.limits.segment_duration_ms()
         })
     }
 
@@ -171,22 +172,22 @@ impl HistoryDatabase {
         }
         let step_ms = self.clock_ms.replace(now_ms).and_then(|previous| now_ms.checked_sub(previous));
         let step_ms = step_ms.filter(|step_ms| *step_ms <= CLOCK_STEP_MS_MAX).unwrap_or(0);
-        let (interval_ms, mut changed) = (self.limits.segment_ms().min(UNSAVED_MS_MAX), Vec::new());
+        let (interval_ms, mut changed) = (self.limits.segment_duration_ms().min(UNSAVED_MS_MAX), Vec::new());
         for (first, segment) in self.segments.iter_mut().filter(|(_, own)| own.is_in_future(now_ms, self.limits)) {
             segment.doubted_ms += step_ms;
             if segment.doubted_ms % interval_ms < step_ms {
                 changed.push([*first, segment.doubted_ms]);
             }
         }
-        if changed.is_empty() && !self.closes_too_late(now_ms) {
+        if changed.is_empty() && !self.is_segment_open_too_long(now_ms) {
             return Ok(());
         }
-        self.remove(|database| {
+        self.commit_removal(|database| {
             for values in changed {
                 let update = "UPDATE segment SET doubted_ms = ?2 WHERE first_arrival = ?1";
                 database.connection.execute(update, values.map(u64::cast_signed))?;
             }
-            if database.closes_too_late(now_ms) {
+            if database.is_segment_open_too_long(now_ms) {
                 database.close_newest_segment(now_ms)?;
             }
             Ok(())
@@ -195,7 +196,7 @@ impl HistoryDatabase {
 
     /// Returns one step's worth of a table's arrival numbers from `start` on, each with what removing its row
     /// removes.
-    pub(super) fn step_of_rows(&self, table: &str, start: i64) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
+    pub(super) fn next_row_batch(&self, table: &str, start: i64) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
         let select =
             format!("SELECT arrival, length(json), text_sum IS ?2 FROM {table} WHERE arrival >= ?1 ORDER BY arrival");
         let mut statement = self.connection.prepare_cached(&select)?;
@@ -204,7 +205,7 @@ impl HistoryDatabase {
         while total < STEP_BYTES
             && let Some(row) = rows.next()?
         {
-            let (bytes, is_erased) = (unsigned(row, 1).unwrap_or(0), row.get(2)?);
+            let (bytes, is_erased) = (read_u64_column(row, 1).unwrap_or(0), row.get(2)?);
             found.push((
                 row.get(0)?,
                 if is_erased { RemovedAmount::default() } else { RemovedAmount { events: 1, bytes } },

@@ -7,7 +7,7 @@ use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
 use super::query::{IndexQuery, NamePattern};
-use super::rows::{HistoryResult, StoredSession, select_sessions, unsigned};
+use super::rows::{HistoryResult, StoredSession, read_u64_column, select_sessions};
 
 /// The cache of names is emptied when it has this many.
 const CACHED_NAMES_MAX: usize = 16 << 10;
@@ -20,7 +20,7 @@ const SELECTED_BYTES_MAX: usize = 1 << 20;
 impl HistoryDatabase {
     /// Returns the summary of a session, even if all of its events have expired.
     pub(crate) fn session(&self, name: &str) -> HistoryResult<Option<StoredSession>> {
-        Ok(self.unswept_session(name)?.map(|session| self.without_removed(session)).transpose()?)
+        Ok(self.session_including_expired(name)?.map(|session| self.summary_without_expired(session)).transpose()?)
     }
 
     /// Returns the number of sessions with events. It follows expiry, and a session that begins again, after a delay.
@@ -32,17 +32,17 @@ impl HistoryDatabase {
         let select = "SELECT (SELECT count(*) FROM session) - count(*) FROM session \
                       WHERE last_arrival = 0 AND removed_arrival > 0";
         // A damaged index must not keep the relay from starting. The reads that need it report the damage.
-        self.session_count = self.connection.query_row(select, [], |row| unsigned(row, 0)).unwrap_or(0);
+        self.session_count = self.connection.query_row(select, [], |row| read_u64_column(row, 0)).unwrap_or(0);
     }
 
     /// Removes a session's row from the totals.
-    fn uncount(&mut self, session: &StoredSession) {
+    fn subtract_from_totals(&mut self, session: &StoredSession) {
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
         self.session_count = self.session_count.saturating_sub((session.counted_bytes == 0).into());
     }
 
     /// Returns a summary that may still include expired events.
-    fn unswept_session(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
+    fn session_including_expired(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
         match self.unindexed.get(name) {
             Some(open) => Ok(Some(open.session().clone())),
             None => self.session_row(name),
@@ -52,21 +52,21 @@ impl HistoryDatabase {
     /// Returns a session's row, which does not include its waiting entries.
     pub(super) fn session_row(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
         let select = select_sessions!("id = (SELECT id FROM name_order WHERE name = ?1) AND name = ?1");
-        self.connection.prepare_cached(select)?.query_row([name], StoredSession::of_row).optional()
+        self.connection.prepare_cached(select)?.query_row([name], StoredSession::from_row).optional()
     }
 
     /// Returns the wanted sessions, if the query names only a few. Their summaries may include expired events.
     pub(super) fn selected_sessions(&self, query: &dyn IndexQuery) -> rusqlite::Result<Option<Vec<StoredSession>>> {
-        self.select_up_to(SELECTED_MAX, query)
+        self.select_sessions_up_to(SELECTED_MAX, query)
     }
 
     /// Returns the wanted sessions, unless the query's patterns cover more than `count_max`.
-    pub(super) fn select_up_to(
+    pub(super) fn select_sessions_up_to(
         &self,
         count_max: usize,
         query: &dyn IndexQuery,
     ) -> rusqlite::Result<Option<Vec<StoredSession>>> {
-        let Some(patterns) = query.patterns(count_max) else { return Ok(None) };
+        let Some(patterns) = query.session_patterns(count_max) else { return Ok(None) };
         let (mut names, mut bytes) = (BTreeSet::new(), 0);
         let mut select =
             self.connection.prepare_cached("SELECT name FROM name_order WHERE name >= ?1 ORDER BY name")?;
@@ -85,17 +85,17 @@ impl HistoryDatabase {
                 }
             }
         }
-        let wanted = names.iter().filter(|name| query.until_of(name).is_some());
-        wanted.filter_map(|name| self.unswept_session(name).transpose()).collect::<Result<_, _>>().map(Some)
+        let wanted = names.iter().filter(|name| query.arrival_limit(name).is_some());
+        wanted.filter_map(|name| self.session_including_expired(name).transpose()).collect::<Result<_, _>>().map(Some)
     }
 
     /// Returns true only if each wanted session's events arrived in the order of their positions.
-    pub(crate) fn is_in_order(&self, query: &dyn IndexQuery) -> HistoryResult<bool> {
+    pub(crate) fn has_ordered_arrivals(&self, query: &dyn IndexQuery) -> HistoryResult<bool> {
         let are_in_order = |sessions: Vec<StoredSession>| sessions.iter().all(|session| !session.is_disordered);
         Ok(self.bounds.disordered <= self.bounds.removed || self.selected_sessions(query)?.is_some_and(are_in_order))
     }
 
-    pub(super) fn name_of(&self, id: u64) -> rusqlite::Result<Option<Arc<str>>> {
+    pub(super) fn session_name(&self, id: u64) -> rusqlite::Result<Option<Arc<str>>> {
         let mut names = self.names.borrow_mut();
         if let Some(name) = names.get(&id) {
             return Ok(name.clone());
@@ -144,7 +144,7 @@ impl HistoryDatabase {
         ];
         let replace = "REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
         self.connection.prepare_cached(replace)?.execute(values)?;
-        self.uncount(session);
+        self.subtract_from_totals(session);
         session.counted_bytes = session.tombstone_bytes();
         self.session_count += u64::from(session.counted_bytes == 0);
         self.tombstone_bytes = self.tombstone_bytes.saturating_add(session.counted_bytes);
@@ -162,11 +162,11 @@ impl HistoryDatabase {
     }
 
     /// Deletes the row and the name of a session that has no waiting entries.
-    pub(super) fn forget_session(&mut self, session: &StoredSession) -> rusqlite::Result<()> {
+    pub(super) fn delete_session(&mut self, session: &StoredSession) -> rusqlite::Result<()> {
         self.connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;
         self.delete_name(session.id, &session.name)?;
         self.names.get_mut().remove(&session.id);
-        self.uncount(session);
+        self.subtract_from_totals(session);
         self.bounds.forgotten = self.bounds.forgotten.max(session.last_arrival());
         self.has_unsaved_bounds = true;
         Ok(())

@@ -6,10 +6,10 @@
 use rusqlite::{OptionalExtension, Params};
 
 use super::HistoryDatabase;
-use super::blocks::IndexBlock;
 use super::digest::EventDigest;
+use super::index_blocks::IndexBlock;
 use super::query::IndexQuery;
-use super::rows::{EventPlace, HistoryResult, PlaceOrder, StoredSession, clamped, select_sessions};
+use super::rows::{HistoryResult, IndexEntry, ScanOrder, StoredSession, clamp_to_i64, select_sessions};
 
 /// The sessions and blocks that one commit rewrites.
 const STEP_ROWS: usize = if cfg!(test) { 3 } else { 32 };
@@ -17,7 +17,7 @@ const STEP_ROWS: usize = if cfg!(test) { 3 } else { 32 };
 const PATTERNS_MAX: usize = 4096;
 
 /// Takes an expired event out of its session's summary.
-fn subtract(session: &mut StoredSession, place: &EventPlace) {
+fn subtract_expired_event(session: &mut StoredSession, place: &IndexEntry) {
     session.digest.subtract(place.label, 1);
     session.removed = session.removed.max(Some((place.placement, !place.is_sequenced)));
     session.removed_arrival = session.removed_arrival.max(place.arrival);
@@ -32,7 +32,7 @@ impl HistoryDatabase {
         count: usize,
     ) -> rusqlite::Result<(Vec<IndexBlock>, u64)> {
         let (mut expired, mut first) = (Vec::new(), EventDigest::NO_ARRIVAL);
-        self.blocks(session.id, PlaceOrder::After(None), &mut |block| {
+        self.visit_blocks(session.id, ScanOrder::After(None), &mut |block| {
             if block.digest.first_arrival() <= until && expired.len() < count {
                 expired.push(block);
                 return Ok(true);
@@ -44,16 +44,16 @@ impl HistoryDatabase {
     }
 
     /// Corrects a session's summary for the expired events that are still in its index.
-    pub(super) fn without_removed(&self, mut session: StoredSession) -> rusqlite::Result<StoredSession> {
+    pub(super) fn summary_without_expired(&self, mut session: StoredSession) -> rusqlite::Result<StoredSession> {
         let removed = self.bounds.removed;
         if session.digest.first_arrival() > removed {
             return Ok(session);
         }
         let (blocks, mut first) = self.expired_blocks(&session, removed, usize::MAX)?;
-        let mut correct = |session: &mut StoredSession, places: &[EventPlace]| {
+        let mut correct = |session: &mut StoredSession, places: &[IndexEntry]| {
             for place in places {
                 if place.arrival <= removed {
-                    subtract(session, place);
+                    subtract_expired_event(session, place);
                 } else {
                     first = first.min(place.arrival);
                 }
@@ -63,20 +63,20 @@ impl HistoryDatabase {
             // The next block has an expired entry too, so a block with a lower placement cannot hold the highest one.
             let is_highest = |next: &IndexBlock| next.digest.last_arrival() > removed || next.last.0 == block.last.0;
             if block.digest.last_arrival() > removed || blocks.get(index + 1).is_none_or(is_highest) {
-                correct(&mut session, &self.places_in(block)?);
+                correct(&mut session, &self.block_entries(block)?);
             } else {
-                block.digest.counts().iter().for_each(|(label, count)| session.digest.subtract(*label, *count));
+                block.digest.label_counts().iter().for_each(|(label, count)| session.digest.subtract(*label, *count));
                 session.removed_arrival = session.removed_arrival.max(block.digest.last_arrival());
             }
         }
-        let waiting = self.waiting(&session);
+        let waiting = self.unindexed_entries(&session);
         correct(&mut session, waiting);
-        session.digest.begin_at(first);
+        session.digest.set_first_arrival(first);
         Ok(session)
     }
 
     /// Visits the wanted sessions that have lost an event above `after` to retention, until `visit` returns false.
-    pub(crate) fn losses(
+    pub(crate) fn visit_sessions_with_losses(
         &self,
         after: u64,
         query: &dyn IndexQuery,
@@ -85,20 +85,21 @@ impl HistoryDatabase {
         let removed = self.bounds.removed;
         let mut offer = |session: &StoredSession| {
             let may_have_lost = session.removed_arrival > after || session.digest.first_arrival() <= removed;
-            if !may_have_lost || session.last_arrival() <= after || query.until_of(&session.name).is_none() {
+            if !may_have_lost || session.last_arrival() <= after || query.arrival_limit(&session.name).is_none() {
                 return Ok(true);
             }
-            let session = self.without_removed(session.clone())?;
+            let session = self.summary_without_expired(session.clone())?;
             if session.removed_arrival > after { visit(&session) } else { Ok(true) }
         };
         let mut selected = self.selected_sessions(query)?;
-        if selected.is_none() && query.patterns(PATTERNS_MAX).is_some() {
+        if selected.is_none() && query.session_patterns(PATTERNS_MAX).is_some() {
             // Read the wanted sessions or those with a loss, whichever are fewer. Counting reads only an index.
             let count = "SELECT count(*) FROM session WHERE removed_arrival > ?1 AND removed_arrival > 0";
-            let lossy: u32 = self.connection.prepare_cached(count)?.query_row([clamped(after)], |row| row.get(0))?;
-            selected = self.select_up_to(lossy as usize, query)?;
+            let lossy: u32 =
+                self.connection.prepare_cached(count)?.query_row([clamp_to_i64(after)], |row| row.get(0))?;
+            selected = self.select_sessions_up_to(lossy as usize, query)?;
         }
-        for session in self.selected_or_unindexed(selected.as_deref()) {
+        for session in self.selected_or_unindexed_sessions(selected.as_deref()) {
             if !offer(session)? {
                 return Ok(());
             }
@@ -111,7 +112,7 @@ impl HistoryDatabase {
             select_sessions!("first_arrival <= ?2 AND +last_arrival > ?1"),
         ] {
             let mut statement = self.connection.prepare_cached(select)?;
-            for session in statement.query_map([after, removed].map(clamped), StoredSession::of_row)? {
+            for session in statement.query_map([after, removed].map(clamp_to_i64), StoredSession::from_row)? {
                 let session = session?;
                 if !self.unindexed.contains_key(&session.name) && !offer(&session)? {
                     return Ok(());
@@ -123,7 +124,7 @@ impl HistoryDatabase {
 
     /// Deletes the expired entries of some sessions whose oldest is at least `lag` events behind the removed ones.
     /// Returns whether there were any.
-    pub(super) fn sweep(&mut self, lag: u64) -> HistoryResult<bool> {
+    pub(super) fn sweep_expired_entries(&mut self, lag: u64) -> HistoryResult<bool> {
         // A damaged, negative number does not show that anything has expired.
         let select = select_sessions!("first_arrival BETWEEN 0 AND ?1 ORDER BY first_arrival LIMIT 1");
         let until = self.bounds.removed.saturating_sub(lag).cast_signed();
@@ -137,14 +138,14 @@ impl HistoryDatabase {
     pub(super) fn drop_tombstones(&mut self) -> HistoryResult<bool> {
         let select = select_sessions!("last_arrival = 0 AND removed_arrival > 0 ORDER BY removed_arrival LIMIT 1");
         let oldest = |database: &Self| {
-            let is_full = database.tombstone_bytes > database.limits.tombstone_bytes();
+            let is_full = database.tombstone_bytes > database.limits.tombstone_bytes_max();
             if is_full { database.first_session(select, []) } else { Ok(None) }
         };
-        self.change_sessions(oldest, |database, session| database.forget_session(&session).map(|()| 1))
+        self.change_sessions(oldest, |database, session| database.delete_session(&session).map(|()| 1))
     }
 
     pub(super) fn first_session(&self, select: &str, values: impl Params) -> rusqlite::Result<Option<StoredSession>> {
-        self.connection.prepare_cached(select)?.query_row(values, StoredSession::of_row).optional()
+        self.connection.prepare_cached(select)?.query_row(values, StoredSession::from_row).optional()
     }
 
     /// Applies `change`, which returns the rows that it wrote, to the sessions from `next` in one short commit.
@@ -157,7 +158,7 @@ impl HistoryDatabase {
             return Ok(false);
         }
         self.has_remains = true;
-        self.remove(|database| {
+        self.commit_removal(|database| {
             let mut rows = 0;
             while rows < STEP_ROWS
                 && let Some(session) = next(database)?
@@ -178,13 +179,13 @@ impl HistoryDatabase {
         for block in &blocks {
             let mut places = self.take_block(session.id, block)?;
             for place in places.extract_if(.., |place| place.arrival <= until) {
-                subtract(&mut session, &place);
-                self.labels.on_removed(place.label);
+                subtract_expired_event(&mut session, &place);
+                self.labels.on_event_removed(place.label);
             }
             first = places.iter().map(|place| place.arrival).fold(first, u64::min);
             self.put_blocks(session.id, &places)?;
         }
-        session.digest.begin_at(first);
+        session.digest.set_first_arrival(first);
         session.is_disordered &= session.has_events();
         self.save_session(&mut session)?;
         Ok(1 + blocks.len())

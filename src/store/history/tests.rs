@@ -1,17 +1,17 @@
 //! The helpers of the database's tests, and the tests of its files: their size, erasure, locks and damage.
 
+mod fair_eviction;
 mod indexes;
 mod migration;
 mod model;
 mod removal;
-mod thinning;
 
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::query::EveryEvent;
+use super::query::AllEventsQuery;
 use super::*;
 
 const LIMITS: RetentionLimits = RetentionLimits { bytes: 1 << 30, age: Duration::from_millis(6400) };
@@ -48,68 +48,68 @@ struct TestQuery {
 const ANY: TestQuery = TestQuery { prefix: "", label: "", untils: u64::MAX..=u64::MAX, times: i64::MIN..=i64::MAX };
 
 impl IndexQuery for TestQuery {
-    fn until_of(&self, session: &str) -> Option<u64> {
+    fn arrival_limit(&self, session: &str) -> Option<u64> {
         let until = if session.ends_with('0') { self.untils.start() } else { self.untils.end() };
         session.starts_with(self.prefix).then_some(*until)
     }
 
-    fn untils(&self) -> RangeInclusive<u64> {
+    fn arrival_limit_range(&self) -> RangeInclusive<u64> {
         self.untils.clone()
     }
 
-    fn times(&self) -> RangeInclusive<i64> {
+    fn time_range(&self) -> RangeInclusive<i64> {
         self.times.clone()
     }
 
-    fn wants(&self, _session: Option<&str>, label: Option<&str>) -> Option<bool> {
+    fn matches(&self, _session: Option<&str>, label: Option<&str>) -> Option<bool> {
         let label = label.unwrap_or_default();
         let is_match = label.starts_with(self.label);
         (is_match || !self.label.starts_with(label)).then_some(is_match)
     }
 
-    fn patterns(&self, _count_max: usize) -> Option<Vec<NamePattern<'_>>> {
+    fn session_patterns(&self, _count_max: usize) -> Option<Vec<NamePattern<'_>>> {
         (!self.prefix.is_empty()).then(|| vec![NamePattern::Prefix(self.prefix)])
     }
 }
 
-fn label_of(json: &[u8]) -> String {
+fn event_label(json: &[u8]) -> String {
     (json.len() % 3).to_string()
 }
 
 fn open(directory: &TemporaryDirectory, limits: RetentionLimits) -> Result<HistoryDatabase, StoreError> {
-    HistoryDatabase::open(&directory.0, limits, &mut label_of)
+    HistoryDatabase::open(&directory.0, limits, &mut event_label)
 }
 
-fn incoming<'a>(session: &'a str, seq: i64, json: &'a str) -> IncomingEvent<'a> {
+fn incoming_event<'a>(session: &'a str, seq: i64, json: &'a str) -> IncomingEvent<'a> {
     let (position, json) = (Some((0, seq)), json.as_bytes());
     IncomingEvent { session, position, identity: seq, time_ms: seq, json, ..IncomingEvent::default() }
 }
 
 fn append(database: &mut HistoryDatabase, session: &str, seq: i64, json: &str, now_ms: u64) -> HistoryResult<bool> {
-    database.keep_up()?;
-    database.write(|database| database.append(&incoming(session, seq, json), now_ms))
+    database.run_urgent_maintenance()?;
+    database.write(|database| database.append(&incoming_event(session, seq, json), now_ms))
 }
 
-fn rows_in(database: &HistoryDatabase, table: &str) -> i64 {
+fn count_rows(database: &HistoryDatabase, table: &str) -> i64 {
     database.connection.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
 }
 
 /// Returns the arrival numbers of a session's events, with `None` for each report of damage. Reads in short pages.
-fn positioned(
+fn read_by_position(
     database: &HistoryDatabase,
     name: &str,
-    order: fn(Option<PlaceKey>) -> PlaceOrder,
+    order: fn(Option<IndexKey>) -> ScanOrder,
     query: &dyn IndexQuery,
 ) -> Vec<Option<u64>> {
     let (session, mut found, mut last) = (database.session(name).unwrap().unwrap(), Vec::new(), None);
     loop {
-        let is_finished = database.events(&session, order(last), query, &mut |item, text| {
+        let is_finished = database.visit_session_events(&session, order(last), query, &mut |item, text| {
             let key = match item {
-                ScannedPlace::Wanted(place) => {
+                ScannedEntry::Wanted(place) => {
                     found.push(matches!(text, StoredText::Intact(..)).then_some(place.arrival));
                     place.key()
                 }
-                ScannedPlace::Skipped(key, _) => key,
+                ScannedEntry::Skipped(key, _) => key,
             };
             assert!(order(last.replace(key)).contains(key), "the read went back");
             !key.1.is_multiple_of(3)
@@ -121,14 +121,14 @@ fn positioned(
 }
 
 /// Returns the arrival numbers above `after`, with `None` for each report of damage. Reads in short pages.
-fn scanned(database: &HistoryDatabase, mut after: u64, query: &dyn IndexQuery) -> Vec<Option<u64>> {
+fn read_by_arrival(database: &HistoryDatabase, mut after: u64, query: &dyn IndexQuery) -> Vec<Option<u64>> {
     let mut found = Vec::new();
     loop {
         let is_finished = database.scan(after, query, &mut |event| {
             let item;
             (after, item) = match event {
                 ScannedEvent::Wanted(_, place, StoredText::Intact(..)) => (place.arrival, Some(Some(place.arrival))),
-                ScannedEvent::Wanted(_, EventPlace { arrival, .. }, _) | ScannedEvent::Missing(arrival) => {
+                ScannedEvent::Wanted(_, IndexEntry { arrival, .. }, _) | ScannedEvent::Missing(arrival) => {
                     (arrival, Some(None))
                 }
                 ScannedEvent::Skipped { arrival, .. } => (arrival, None),
@@ -143,7 +143,7 @@ fn scanned(database: &HistoryDatabase, mut after: u64, query: &dyn IndexQuery) -
 }
 
 /// Lists the sessions from the newest on, two at a time.
-fn listed(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64, Arc<str>)> {
+fn list_sessions(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64, Arc<str>)> {
     let (mut found, mut next) = (Vec::new(), Some(u64::MAX));
     while let Some(before) = next {
         let part;
@@ -168,7 +168,7 @@ fn the_files_stay_within_the_size_limit_and_erasure_leaves_no_copy() {
             assert!(directory.contents().len() as u64 <= limits.bytes, "after {seq} events");
         }
     }
-    assert!(database.bounds().removed > 0 && database.size().unwrap().1 > limits.bytes / 2);
+    assert!(database.bounds().removed > 0 && database.file_and_used_bytes().unwrap().1 > limits.bytes / 2);
     let has = |contents: &[u8], text: String| memchr::memmem::find(contents, text.as_bytes()).is_some();
     for session in (0..300).step_by(23) {
         assert!(has(&directory.contents(), format!("secret-{session:03}")));
@@ -187,7 +187,7 @@ fn a_lower_size_limit_shrinks_the_file() {
     let mut database = open(&directory, RetentionLimits { bytes: 1 << 20, ..LIMITS }).unwrap();
     database.enforce_limits(0).unwrap();
     assert_eq!(database.session("s").unwrap().unwrap().highest, (0, 399));
-    database.empty_log().unwrap();
+    database.truncate_wal().unwrap();
     assert!(directory.contents().len() <= 1 << 20);
 }
 
@@ -213,10 +213,10 @@ fn lists_of_long_names_end_early_and_can_be_continued() {
     for seq in 0..16 {
         append(&mut database, &format!("{seq:x}").repeat(400_000), seq, "{}", 0).unwrap();
     }
-    while database.tidy().unwrap() {}
+    while database.run_idle_maintenance().unwrap() {}
     let mut listed = vec![u64::MAX];
     while listed.len() <= 16 {
-        let part = database.latest_sessions(listed[listed.len() - 1], 100, &EveryEvent).unwrap().0;
+        let part = database.latest_sessions(listed[listed.len() - 1], 100, &AllEventsQuery).unwrap().0;
         assert!((1..=9).contains(&part.len()));
         listed.extend(part.iter().map(|(arrival, _)| arrival));
     }
@@ -226,7 +226,7 @@ fn lists_of_long_names_end_early_and_can_be_continued() {
 #[test]
 #[ignore = "needs root, to mount a small file system"]
 fn a_history_that_has_filled_its_disk_still_migrates_erases_expires_and_recovers() {
-    crate::store::tests::on_a_small_disk(fill_the_disk_and_recover);
+    crate::store::tests::run_on_small_disk(fill_the_disk_and_recover);
 }
 
 fn fill_the_disk_and_recover() {
@@ -234,14 +234,14 @@ fn fill_the_disk_and_recover() {
     let directory = TemporaryDirectory::new();
     let mut database = open(&directory, LIMITS).unwrap();
     let (text, mut seq) = ("x".repeat(50_000), 0);
-    while database.make_room(text.len() as u64).is_ok() {
+    while database.ensure_disk_space(text.len() as u64).is_ok() {
         append(&mut database, &format!("s{}", seq % 3), seq, &text, 0).unwrap();
         seq += 1;
     }
     assert!(seq > 100, "only {seq} events fit");
     assert_eq!(database.erase("s0"), Ok(true));
     database.enforce_limits(10_000).unwrap();
-    assert_eq!(database.make_room(text.len() as u64), Ok(()));
+    assert_eq!(database.ensure_disk_space(text.len() as u64), Ok(()));
     assert_eq!(append(&mut database, "s0", seq, &text, 10_000), Ok(true));
 }
 
@@ -284,7 +284,7 @@ fn large_events_are_erased_in_several_commits() {
 
 #[test]
 fn a_database_without_tables_can_be_backed_up() {
-    assert_eq!(super::backup::mark_copy(&Connection::open_in_memory().unwrap()), Ok(()));
+    assert_eq!(super::backup::mark_gap_in_copy(&Connection::open_in_memory().unwrap()), Ok(()));
 }
 
 #[test]
@@ -296,14 +296,14 @@ fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
     for (statement, damaged) in statements.flat_map(|statement| [1, 2, 3].map(|row| (statement.clone(), row))) {
         let mut database = HistoryDatabase::in_memory(LIMITS);
         (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
-        while database.tidy().unwrap() {}
+        while database.run_idle_maintenance().unwrap() {}
         database.connection.execute(&format!("{statement} WHERE arrival = {damaged}"), []).unwrap();
-        database.forget_memory();
+        database.discard_memory_state();
         let expected = [1, 2, 3].map(|arrival| Some(arrival).filter(|_| arrival != damaged));
-        assert_eq!(scanned(&database, 0, &EveryEvent), expected, "{statement}");
-        assert!(database.take_damage() && !database.take_damage());
-        assert_eq!(scanned(&database, damaged, &EveryEvent), expected[damaged as usize..], "{statement}");
-        assert_eq!(positioned(&database, "s", PlaceOrder::After, &EveryEvent), expected, "{statement}");
+        assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery), expected, "{statement}");
+        assert!(database.take_damage_flag() && !database.take_damage_flag());
+        assert_eq!(read_by_arrival(&database, damaged, &AllEventsQuery), expected[damaged as usize..], "{statement}");
+        assert_eq!(read_by_position(&database, "s", ScanOrder::After, &AllEventsQuery), expected, "{statement}");
     }
 }
 
@@ -318,10 +318,10 @@ fn startup_refuses_an_unindexed_event_whose_position_is_damaged() {
 }
 
 /// Returns a database with three indexed events, after `damage` has been executed.
-fn damaged_by(damage: &str) -> HistoryDatabase {
+fn damaged_database(damage: &str) -> HistoryDatabase {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
-    while database.tidy().unwrap() {}
+    while database.run_idle_maintenance().unwrap() {}
     database.connection.execute(damage, []).unwrap();
     database
 }
@@ -331,14 +331,14 @@ fn startup_refuses_arrival_numbers_that_contradict_each_other() {
     let changes =
         ["removed_until = 8", "removed_until = 1", "indexed_until = 8", "last_arrival = 2", "last_arrival = -1"];
     for change in changes {
-        let error = damaged_by(&format!("UPDATE state SET {change}")).load().expect_err(change);
+        let error = damaged_database(&format!("UPDATE state SET {change}")).load().expect_err(change);
         assert!(matches!(schema::open_error(Path::new(HISTORY_FILE), error), StoreError::Damaged(..)), "{change}");
     }
 }
 
 #[test]
 fn sweeping_ends_although_a_session_has_a_negative_arrival_number() {
-    assert_eq!(damaged_by("UPDATE session SET first_arrival = -9").tidy(), Ok(false));
+    assert_eq!(damaged_database("UPDATE session SET first_arrival = -9").run_idle_maintenance(), Ok(false));
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn a_clock_that_is_set_back_for_a_while_expires_nothing_early() {
         append(&mut database, "s", 1, "abc", NOW_MS).unwrap();
         database.limits = LIMITS;
         let removed = [0, NOW_MS + 6399, NOW_MS + 6500].map(|now_ms| {
-            database.forget_memory();
+            database.discard_memory_state();
             database.enforce_limits(now_ms).unwrap();
             database.bounds().removed
         });
@@ -379,8 +379,8 @@ fn a_run_without_the_history_counts_as_a_loss_while_commits_fail_and_is_stored_l
     fs::write(&file, "").unwrap();
     let mut database = open(&directory, LIMITS).unwrap();
     database.fail_commits(true);
-    assert!(database.end_absence(&[]));
-    assert!(!database.end_absence(&[]), "the loss must count once");
+    assert!(database.import_disabled_runs(&[]));
+    assert!(!database.import_disabled_runs(&[]), "the loss must count once");
     assert_eq!(database.bounds().unattributed, 2);
     append(&mut database, "s", 1, "abc", 0).unwrap_err();
     assert_eq!(database.read(|database| Ok(database.bounds().unattributed)), Ok(2));

@@ -16,17 +16,17 @@ use tracing::{debug, info, warn};
 
 use super::batch::EditBatch;
 use super::connection::{RowStatement, StoreConnection, cells};
+use super::dead_letters::DeadLetterTally;
 use super::lease::LeaseGrant;
-use super::letters::LetterTally;
 use super::read;
 use crate::base::lease_term::LeaseTerm;
-use crate::store::Recovered;
+use crate::store::RecoveredSessions;
 use crate::store::backend::{BackendResult, DeadLetterCount, StoreBackend};
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::error::{SqlError, SqlResult};
 use crate::store::query::StoreQuery;
-use crate::store::recovered::RecoveredState;
-use crate::store::rows::{Edit, Found, PendingRow};
+use crate::store::recovered_state::RecoveredState;
+use crate::store::rows::{Edit, PendingRow, QueryResult};
 
 /// The timeout of a statement is the lease time, but at least this.
 const STATEMENT_TIME_MIN: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub(in crate::store) struct PostgresBackend {
     lease_time: Duration,
     /// The number of the last commit that is known to be applied.
     committed: u64,
-    letters: LetterTally,
+    letters: DeadLetterTally,
     /// Ended sessions that may still have events.
     ended: Vec<u64>,
     /// Whether the server may still have an open transaction from a connection that broke.
@@ -62,7 +62,7 @@ impl PostgresBackend {
     /// Connects, and stops every earlier holder from committing.
     pub(in crate::store) fn open(grant: &LeaseGrant, term: Arc<LeaseTerm>, dead_letters_max: u64) -> SqlResult<Self> {
         let mut connection = StoreConnection::new(&grant.location, grant.lease_time.max(STATEMENT_TIME_MIN))?;
-        connection.find()?;
+        connection.find_store()?;
         end_open_transaction(&mut connection, grant.holder)?;
         let claim = format!(
             "UPDATE delivery_commit SET holder = $2, number = 0, previous = 0 WHERE store = $1 AND {HOLDS_LEASE}
@@ -70,10 +70,12 @@ impl PostgresBackend {
         );
         // An earlier holder's transaction that could not be ended times out after its own lease time.
         connection
-            .with_timeout(CLAIM_TIME, |connection| connection.value(&claim, cells![grant.holder]))?
-            .ok_or_else(lost)?;
-        let letters = connection.load(|connection| LetterTally::load(connection, dead_letters_max))?;
-        let ended = connection.load(|connection| read::missing_sessions(connection, "delivery_event"))?;
+            .with_timeout(CLAIM_TIME, |connection| connection.query_value(&claim, cells![grant.holder]))?
+            .ok_or_else(lease_lost_error)?;
+        let letters =
+            connection.read_with_load_timeout(|connection| DeadLetterTally::load(connection, dead_letters_max))?;
+        let ended =
+            connection.read_with_load_timeout(|connection| read::missing_sessions(connection, "delivery_event"))?;
         Ok(Self {
             has_role_timeouts: connection.has_role_timeouts()?,
             connection,
@@ -100,7 +102,7 @@ impl PostgresBackend {
         let (began, mut failures) = (Instant::now(), 0);
         while !self.term.has_ended() {
             let mut was_connected = false;
-            let error = match self.attempt(&mut work, last, &mut unconfirmed, &mut was_connected) {
+            let error = match self.try_transaction(&mut work, last, &mut unconfirmed, &mut was_connected) {
                 Ok(result) => return Ok(result),
                 Err(error) => error,
             };
@@ -115,12 +117,12 @@ impl PostgresBackend {
                 warn!("cannot commit to the session database, so this relay gives up the lease: {error}");
                 self.term.end();
             }
-            self.connection.pause();
+            self.connection.wait_before_reconnect();
         }
-        Err(lost())
+        Err(lease_lost_error())
     }
 
-    fn attempt<T>(
+    fn try_transaction<T>(
         &mut self,
         work: &mut impl FnMut(&mut StoreConnection) -> SqlResult<T>,
         last: &[RowStatement<'_>],
@@ -139,7 +141,7 @@ impl PostgresBackend {
                  WHERE store = $1 AND holder = $2 AND number IN ($3 - 1, $3) AND {HOLDS_LEASE} RETURNING previous
              ) SELECT max(previous) FROM advanced"
         );
-        let previous = self.connection.begin_selecting(&advance, &[self.holder, next])?;
+        let previous = self.connection.begin_with_query(&advance, &[self.holder, next])?;
         *was_connected = true;
         match previous {
             Some(previous) if previous < next => {
@@ -164,19 +166,21 @@ impl PostgresBackend {
                 );
                 self.term.end();
                 self.connection.roll_back();
-                return Err(lost());
+                return Err(lease_lost_error());
             }
         }
         self.committed = next;
-        unconfirmed.take().ok_or_else(lost)
+        unconfirmed.take().ok_or_else(lease_lost_error)
     }
 
     /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
-    pub(in crate::store) fn recover(&mut self, sequence_block: u64) -> BackendResult<Recovered> {
-        let recovered = self.connection.load(read::sessions)?;
+    pub(in crate::store) fn recover(&mut self, sequence_block: u64) -> BackendResult<RecoveredSessions> {
+        let recovered = self.connection.read_with_load_timeout(read::load_sessions)?;
         let reserve = "UPDATE delivery_session SET sequence_reserved = sequence_reserved + $2 WHERE store = $1";
         let orphans = "DELETE FROM delivery_pending WHERE store = $1 AND session = ANY ($2)";
-        let missing = self.connection.load(|connection| read::missing_sessions(connection, "delivery_pending"))?;
+        let missing = self
+            .connection
+            .read_with_load_timeout(|connection| read::missing_sessions(connection, "delivery_pending"))?;
         let missing: Vec<_> = missing.into_iter().map(|session| cells![session]).collect();
         self.transaction(&[], |connection| {
             connection.run_for_rows(orphans, &missing)?;
@@ -186,13 +190,13 @@ impl PostgresBackend {
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
-    pub(in crate::store) fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
-        Ok(self.connection.load(|connection| read::each_pending(connection, take))?)
+    pub(in crate::store) fn for_each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
+        Ok(self.connection.read_with_load_timeout(|connection| read::for_each_pending(connection, take))?)
     }
 
     /// Loads the remaining state, with about `recent_max` recent events.
-    pub(in crate::store) fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
-        Ok(self.connection.load(|connection| read::state(connection, recent_max))?)
+    pub(in crate::store) fn load_state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
+        Ok(self.connection.read_with_load_timeout(|connection| read::load_state(connection, recent_max))?)
     }
 }
 
@@ -211,7 +215,7 @@ fn end_open_transaction(connection: &mut StoreConnection, holder: u64) -> SqlRes
     Ok(())
 }
 
-fn lost() -> SqlError {
+fn lease_lost_error() -> SqlError {
     SqlError::Failed("this relay no longer holds the lease".to_owned())
 }
 
@@ -224,8 +228,8 @@ impl StoreBackend for PostgresBackend {
         edits: impl Iterator<Item = &'a Edit>,
         delivery_edits: &'a [DeliveryEdit],
     ) -> BackendResult<()> {
-        let batch = EditBatch::of(edits, delivery_edits);
-        match batch.pipelined() {
+        let batch = EditBatch::from_edits(edits, delivery_edits);
+        match batch.pipelined_statements() {
             Some(statements) => self.transaction(&statements, |_| Ok(()))?,
             None => {
                 let before = self.letters.clone();
@@ -236,9 +240,9 @@ impl StoreBackend for PostgresBackend {
         Ok(())
     }
 
-    fn query(&mut self, query: &StoreQuery) -> BackendResult<Found> {
+    fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult> {
         if self.has_closed() {
-            return Err(lost().into());
+            return Err(lease_lost_error().into());
         }
         let run = |connection: &mut StoreConnection| read::query(connection, query);
         let found = if self.has_role_timeouts { self.connection.read(run) } else { run(&mut self.connection) };
@@ -268,12 +272,12 @@ impl StoreBackend for PostgresBackend {
         Ok(!self.ended.is_empty())
     }
 
-    fn dead_letters(&self) -> DeadLetterCount {
+    fn dead_letter_count(&self) -> DeadLetterCount {
         self.letters.count()
     }
 
-    fn last_evicted(&self) -> &str {
-        self.letters.last_evicted()
+    fn last_evicted_session(&self) -> &str {
+        self.letters.last_evicted_session()
     }
 
     fn has_closed(&self) -> bool {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::changes::ChangeKind;
 use super::connection::{RowStatement, STATEMENT_ROWS_MAX, SqlCell, StoreConnection, cells};
-use super::letters::LetterTally;
+use super::dead_letters::DeadLetterTally;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::error::SqlResult;
 use crate::store::rows::{Edit, PendingRow};
@@ -51,7 +51,7 @@ pub(super) struct EditBatch<'a> {
 }
 
 impl<'a> EditBatch<'a> {
-    pub(super) fn of(edits: impl Iterator<Item = &'a Edit>, delivery_edits: &'a [DeliveryEdit]) -> Self {
+    pub(super) fn from_edits(edits: impl Iterator<Item = &'a Edit>, delivery_edits: &'a [DeliveryEdit]) -> Self {
         let (mut batch, mut settled) = (Self::default(), BTreeMap::new());
         for edit in edits {
             if let Edit::Settle { session, sequence, subscription } = *edit {
@@ -64,7 +64,7 @@ impl<'a> EditBatch<'a> {
         // A subscription's cursor must outlive its last pending row.
         settled
             .into_iter()
-            .for_each(|((session, subscription), sequence)| batch.reach(session, subscription, sequence));
+            .for_each(|((session, subscription), sequence)| batch.advance_cursor(session, subscription, sequence));
         batch
     }
 
@@ -73,7 +73,7 @@ impl<'a> EditBatch<'a> {
     }
 
     /// Returns the statements if they can be sent together with the commit: they are small, and no result is needed.
-    pub(super) fn pipelined(&self) -> Option<Vec<RowStatement<'_>>> {
+    pub(super) fn pipelined_statements(&self) -> Option<Vec<RowStatement<'_>>> {
         let rows: usize = self.groups.values().map(|group| group.rows.len()).sum();
         if rows > STATEMENT_ROWS_MAX || self.last_by_scope.contains_key(&EditScope::DeadLetters) {
             return None;
@@ -85,7 +85,11 @@ impl<'a> EditBatch<'a> {
     }
 
     /// Runs the statements in the current transaction, and returns the new numbers of dead letters.
-    pub(super) fn apply(&self, connection: &mut StoreConnection, mut letters: LetterTally) -> SqlResult<LetterTally> {
+    pub(super) fn apply(
+        &self,
+        connection: &mut StoreConnection,
+        mut letters: DeadLetterTally,
+    ) -> SqlResult<DeadLetterTally> {
         for ((_, kind), group) in &self.groups {
             for statement in kind.statements() {
                 let returned = connection.run_for_rows(&statement, &group.rows)?;
@@ -142,7 +146,7 @@ impl<'a> EditBatch<'a> {
                     row.last_sequence
                 ],
             ),
-            Edit::Reach { session, subscription, sequence } => self.reach(*session, *subscription, *sequence),
+            Edit::Reach { session, subscription, sequence } => self.advance_cursor(*session, *subscription, *sequence),
             Edit::DropSubscription { session, subscription } => {
                 self.push(Kind::DropSubscription, WholeSession(*session), cells![*session, *subscription]);
             }
@@ -165,7 +169,7 @@ impl<'a> EditBatch<'a> {
                 let scope = if is_one { Event(*session, sequences.start) } else { WholeSession(*session) };
                 self.push(Kind::DropEvents, scope, cells![*session, sequences.start, sequences.end]);
             }
-            Edit::Track(row) => self.push(Kind::Track, Event(row.session, row.sequence), tracked(row)),
+            Edit::Track(row) => self.push(Kind::Track, Event(row.session, row.sequence), pending_row_cells(row)),
             Edit::Attempt { session, sequence, subscription, attempts, at_ms } => {
                 let values = cells![*session, *sequence, *subscription, *attempts, *at_ms];
                 self.push(Kind::Attempt, Event(*session, *sequence), values);
@@ -194,7 +198,7 @@ impl<'a> EditBatch<'a> {
             ),
             Edit::DropDeadLetter(id) => self.push(Kind::DropDeadLetter, DeadLetters, cells![&**id]),
             Edit::AcknowledgeDeadLetters { session, tenant, event_id } => {
-                self.acknowledge(session, tenant.as_deref(), event_id, None);
+                self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, None);
             }
         }
     }
@@ -227,7 +231,7 @@ impl<'a> EditBatch<'a> {
                 ],
             ),
             DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
-                self.acknowledge(session, tenant.as_deref(), event_id, Some(*sequence));
+                self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, Some(*sequence));
             }
             DeliveryEdit::SaveRecentEvents(row) => {
                 self.push(
@@ -239,12 +243,18 @@ impl<'a> EditBatch<'a> {
         }
     }
 
-    fn reach(&mut self, session: u64, subscription: u32, sequence: u64) {
+    fn advance_cursor(&mut self, session: u64, subscription: u32, sequence: u64) {
         let scope = EditScope::Subscription(session, subscription);
         self.push(ChangeKind::Reach, scope, cells![session, subscription, sequence]);
     }
 
-    fn acknowledge(&mut self, session: &'a str, tenant: Option<&'a str>, event_id: &'a str, sequence: Option<u64>) {
+    fn acknowledge_dead_letters(
+        &mut self,
+        session: &'a str,
+        tenant: Option<&'a str>,
+        event_id: &'a str,
+        sequence: Option<u64>,
+    ) {
         let scope = EditScope::DeadLetters;
         self.push(ChangeKind::AcknowledgeDeadLetters, scope, cells![session, tenant, event_id, sequence]);
     }
@@ -272,7 +282,7 @@ impl<'a> EditBatch<'a> {
 
     /// Returns the earliest step of this kind that does not precede an earlier edit of the same rows.
     fn schedule(&mut self, kind: ChangeKind, scope: EditScope) -> BatchStep {
-        let session = session_of(scope);
+        let session = scope_session(scope);
         let of_session = match scope {
             EditScope::WholeSession(session) => self.last_by_session.get(&session),
             _ => session.and_then(|session| self.last_by_scope.get(&EditScope::WholeSession(session))),
@@ -288,7 +298,7 @@ impl<'a> EditBatch<'a> {
     }
 }
 
-const fn session_of(scope: EditScope) -> Option<u64> {
+const fn scope_session(scope: EditScope) -> Option<u64> {
     match scope {
         EditScope::Session(session)
         | EditScope::Subscription(session, _)
@@ -309,7 +319,7 @@ fn merge<'a>(kind: ChangeKind, earlier: &mut Vec<SqlCell<'a>>, mut later: Vec<Sq
     *earlier = later;
 }
 
-fn tracked(row: &PendingRow) -> Vec<SqlCell<'_>> {
+fn pending_row_cells(row: &PendingRow) -> Vec<SqlCell<'_>> {
     let policy = row.policy;
     cells![
         row.session,
@@ -331,21 +341,21 @@ fn tracked(row: &PendingRow) -> Vec<SqlCell<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{event, pending, session, settle};
+    use crate::store::tests::{event_row, pending_row, session_row, settle_delivery_edit};
 
     #[test]
     fn a_busy_commit_needs_one_statement_per_kind() {
         let task = |n| {
             [
-                Edit::SaveSession(session(7)),
-                Edit::SaveEvent(event(7, n + 100, b"{}")),
-                Edit::Track(pending(7, n + 100)),
-                settle(7, n),
+                Edit::SaveSession(session_row(7)),
+                Edit::SaveEvent(event_row(7, n + 100, b"{}")),
+                Edit::Track(pending_row(7, n + 100)),
+                settle_delivery_edit(7, n),
                 Edit::DropEvents { session: 7, sequences: n..n + 1 },
             ]
         };
         let edits: Vec<_> = (1..=50).flat_map(task).collect();
-        let batch = EditBatch::of(edits.iter(), &[]);
+        let batch = EditBatch::from_edits(edits.iter(), &[]);
         let rows: Vec<_> = batch.groups.values().map(|group| group.rows.len()).collect();
         assert_eq!(rows, [1, 50, 50, 50, 1, 1]);
     }

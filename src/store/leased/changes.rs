@@ -54,30 +54,30 @@ impl ChangeKind {
                 let columns = "name, tenant, heartbeat_ms, sequence_reserved, created_at_ms";
                 // An older row may follow a newer one, and must not undo `replayable_since`.
                 let since = "replayable_since = coalesce(excluded.replayable_since, t.replayable_since)";
-                let insert = insert("session", &format!("incarnation, replayable_since, {columns}"));
-                format!("{insert} {}, {since}", replacing("incarnation", columns))
+                let insert = insert_sql("session", &format!("incarnation, replayable_since, {columns}"));
+                format!("{insert} {}, {since}", on_conflict_clause("incarnation", columns))
             }
-            Self::SaveSessionState => update("session", "incarnation", "is_ready, dormant_since_ms"),
+            Self::SaveSessionState => update_sql("session", "incarnation", "is_ready, dormant_since_ms"),
             Self::SaveSubscription => {
-                upsert("subscription", "session, number", "id, source, filter, mode, created_at_ms, last_sequence")
+                upsert_sql("subscription", "session, number", "id, source, filter, mode, created_at_ms, last_sequence")
             }
             Self::SaveEvent => {
                 let columns = "session, sequence, event_id, mode, arrived_at_ms, expires_at_ms, replayable, posted";
-                insert("event", columns) + " ON CONFLICT DO NOTHING"
+                insert_sql("event", columns) + " ON CONFLICT DO NOTHING"
             }
             Self::Track => {
                 let replaced = format!("{TRACKED}, {REJECTED}, {LEASED}, worker_failures");
-                insert("pending", &format!("{PENDING_KEY}, {TRACKED}")) + &replacing(PENDING_KEY, &replaced)
+                insert_sql("pending", &format!("{PENDING_KEY}, {TRACKED}")) + &on_conflict_clause(PENDING_KEY, &replaced)
             }
-            Self::Attempt => update("pending", PENDING_KEY, "attempts, last_attempt_at_ms"),
-            Self::Reject => update("pending", PENDING_KEY, REJECTED),
-            Self::SaveLease => update("pending", PENDING_KEY, LEASED),
-            Self::ReleaseLease => update("pending", PENDING_KEY, "leased_attempt, worker, worker_failures"),
-            Self::Settle => delete("pending", PENDING_KEY),
+            Self::Attempt => update_sql("pending", PENDING_KEY, "attempts, last_attempt_at_ms"),
+            Self::Reject => update_sql("pending", PENDING_KEY, REJECTED),
+            Self::SaveLease => update_sql("pending", PENDING_KEY, LEASED),
+            Self::ReleaseLease => update_sql("pending", PENDING_KEY, "leased_attempt, worker, worker_failures"),
+            Self::Settle => delete_sql("pending", PENDING_KEY),
             Self::Reach => {
-                update("subscription", "session, number", "last_sequence") + " AND t.last_sequence < e.last_sequence"
+                update_sql("subscription", "session, number", "last_sequence") + " AND t.last_sequence < e.last_sequence"
             }
-            Self::DropEvents => delete_where(
+            Self::DropEvents => delete_where_sql(
                 "event",
                 "session, first, next",
                 "t.session = e.session AND t.sequence >= e.first AND t.sequence < e.next AND NOT EXISTS (
@@ -86,30 +86,30 @@ impl ChangeKind {
                  )",
             ),
             Self::DropSubscription => {
-                return vec![delete("subscription", "session, number"), delete("pending", "session, subscription")];
+                return vec![delete_sql("subscription", "session, number"), delete_sql("pending", "session, subscription")];
             }
             Self::EndSession => {
-                return vec![delete("session", "incarnation"), delete("subscription", "session"), delete("pending", "session")];
+                return vec![delete_sql("session", "incarnation"), delete_sql("subscription", "session"), delete_sql("pending", "session")];
             }
             Self::SaveEndedSession => {
                 let expire = format!(
                     "DELETE FROM delivery_ended_session
                      WHERE store = $1 AND ended_at_ms < (SELECT max(ms) FROM unnest($4) ms) - {ENDED_KEPT_MS}"
                 );
-                return vec![expire, upsert("ended_session", "name", "is_closed, ended_at_ms")];
+                return vec![expire, upsert_sql("ended_session", "name", "is_closed, ended_at_ms")];
             }
             Self::SaveDeadLetter => {
                 let columns = "id, session, tenant, incarnation, subscription_id, event_id, created_at_ms, payload";
-                insert("dead_letter", columns) + " ON CONFLICT DO NOTHING RETURNING store"
+                insert_sql("dead_letter", columns) + " ON CONFLICT DO NOTHING RETURNING store"
             }
-            Self::DropDeadLetter => delete("dead_letter", "id") + " RETURNING store",
+            Self::DropDeadLetter => delete_sql("dead_letter", "id") + " RETURNING store",
             Self::AcknowledgeDeadLetters => format!(
                 "SELECT id, payload, sequence FROM {}, LATERAL (
                      SELECT id, payload FROM delivery_dead_letter t
                      WHERE t.event_id = e.event_id AND t.session = e.session
                          AND (t.store, t.tenant) IS NOT DISTINCT FROM ($1, e.tenant) OFFSET 0
                  ) letters",
-                source("session, tenant, event_id, sequence")
+                parameter_table_sql("session, tenant, event_id, sequence")
             ),
             // Each new row deletes a few of the oldest, which keeps up with any rate and needs no further index.
             Self::SaveRecentEvents => "WITH expired AS (
@@ -128,57 +128,57 @@ impl ChangeKind {
 }
 
 /// Returns the parameters from `$2` on as the table `e`.
-fn source(columns: &str) -> String {
+fn parameter_table_sql(columns: &str) -> String {
     let arrays: Vec<_> = columns.split(", ").zip(2..).map(|(_, number)| format!("${number}")).collect();
     format!("unnest({}) e ({columns})", arrays.join(", "))
 }
 
 /// Formats each of `columns` and joins the results.
-fn each(columns: &str, separator: &str, format: impl Fn(&str) -> String) -> String {
+fn join_columns(columns: &str, separator: &str, format: impl Fn(&str) -> String) -> String {
     columns.split(", ").map(format).collect::<Vec<_>>().join(separator)
 }
 
 /// Returns the statement that inserts rows with `columns` into `delivery_{table}`.
-pub(super) fn insert(table: &str, columns: &str) -> String {
-    format!("INSERT INTO delivery_{table} AS t (store, {columns}) SELECT $1, e.* FROM {}", source(columns))
+pub(super) fn insert_sql(table: &str, columns: &str) -> String {
+    format!("INSERT INTO delivery_{table} AS t (store, {columns}) SELECT $1, e.* FROM {}", parameter_table_sql(columns))
 }
 
-fn replacing(key: &str, columns: &str) -> String {
-    let assignments = each(columns, ", ", |column| format!("{column} = excluded.{column}"));
+fn on_conflict_clause(key: &str, columns: &str) -> String {
+    let assignments = join_columns(columns, ", ", |column| format!("{column} = excluded.{column}"));
     format!(" ON CONFLICT (store, {key}) DO UPDATE SET {assignments}")
 }
 
-fn upsert(table: &str, key: &str, columns: &str) -> String {
-    insert(table, &format!("{key}, {columns}")) + &replacing(key, columns)
+fn upsert_sql(table: &str, key: &str, columns: &str) -> String {
+    insert_sql(table, &format!("{key}, {columns}")) + &on_conflict_clause(key, columns)
 }
 
-fn matching(key: &str) -> String {
-    each(key, " AND ", |column| format!("t.{column} = e.{column}"))
+fn key_match_condition(key: &str) -> String {
+    join_columns(key, " AND ", |column| format!("t.{column} = e.{column}"))
 }
 
 /// Returns `e`, joined with the `ctid` of each row that meets `condition`, as the column `found`.
-fn lookup(table: &str, columns: &str, condition: &str) -> String {
+fn lookup_sql(table: &str, columns: &str, condition: &str) -> String {
     format!(
         "{}, LATERAL (SELECT ctid AS found FROM delivery_{table} t WHERE t.store = $1 AND {condition} OFFSET 0) matches",
-        source(columns)
+        parameter_table_sql(columns)
     )
 }
 
-fn update(table: &str, key: &str, columns: &str) -> String {
-    let assignments = each(columns, ", ", |column| format!("{column} = e.{column}"));
-    let lookup = lookup(table, &format!("{key}, {columns}"), &matching(key));
+fn update_sql(table: &str, key: &str, columns: &str) -> String {
+    let assignments = join_columns(columns, ", ", |column| format!("{column} = e.{column}"));
+    let lookup = lookup_sql(table, &format!("{key}, {columns}"), &key_match_condition(key));
     format!(
         "UPDATE delivery_{table} t SET {assignments} FROM (SELECT * FROM {lookup} OFFSET 0) e WHERE t.ctid = e.found"
     )
 }
 
-fn delete(table: &str, key: &str) -> String {
-    delete_where(table, key, &matching(key))
+fn delete_sql(table: &str, key: &str) -> String {
+    delete_where_sql(table, key, &key_match_condition(key))
 }
 
-fn delete_where(table: &str, columns: &str, condition: &str) -> String {
+fn delete_where_sql(table: &str, columns: &str, condition: &str) -> String {
     format!(
         "DELETE FROM delivery_{table} WHERE ctid = ANY (ARRAY (SELECT found FROM {}))",
-        lookup(table, columns, condition)
+        lookup_sql(table, columns, condition)
     )
 }

@@ -95,7 +95,7 @@ enum SqlColumn<'a> {
     Bytes(Vec<Option<&'a [u8]>>),
 }
 
-/// [`SqlColumn::array`] or [`SqlColumn::first`].
+/// [`SqlColumn::array_parameter`] or [`SqlColumn::scalar_parameter`].
 type ParameterForm<'a> = for<'c> fn(&'c SqlColumn<'a>) -> SqlParameter<'c>;
 
 /// A statement, and the rows that it receives as arrays from `$2` on.
@@ -106,12 +106,12 @@ fn parameters<'a, 'c>(store: &'c i64, columns: &'c [SqlColumn<'a>], form: Parame
 }
 
 impl<'a> SqlColumn<'a> {
-    fn all(rows: &[Vec<SqlCell<'a>>]) -> Vec<Self> {
-        (0..rows[0].len()).map(|index| Self::of(rows, index)).collect()
+    fn from_rows(rows: &[Vec<SqlCell<'a>>]) -> Vec<Self> {
+        (0..rows[0].len()).map(|index| Self::from_cells_at(rows, index)).collect()
     }
 
     /// Collects the cells at `index`, which must all have the same variant.
-    fn of(rows: &[Vec<SqlCell<'a>>], index: usize) -> Self {
+    fn from_cells_at(rows: &[Vec<SqlCell<'a>>], index: usize) -> Self {
         let (mut numbers, mut reals, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
         for row in rows {
             match row[index] {
@@ -131,7 +131,7 @@ impl<'a> SqlColumn<'a> {
         }
     }
 
-    fn array(&self) -> SqlParameter<'_> {
+    fn array_parameter(&self) -> SqlParameter<'_> {
         match self {
             Self::Numbers(values) => (values, Type::INT8_ARRAY),
             Self::Reals(values) => (values, Type::FLOAT8_ARRAY),
@@ -139,7 +139,7 @@ impl<'a> SqlColumn<'a> {
         }
     }
 
-    fn first(&self) -> SqlParameter<'_> {
+    fn scalar_parameter(&self) -> SqlParameter<'_> {
         match self {
             Self::Numbers(values) => (&values[0], Type::INT8),
             Self::Reals(values) => (&values[0], Type::FLOAT8),
@@ -159,12 +159,12 @@ pub(super) struct StoreConnection {
 impl StoreConnection {
     /// Validates the URL without connecting. `timeout` applies to each statement.
     pub(super) fn new(location: &StoreLocation, timeout: Duration) -> SqlResult<Self> {
-        let sql = PostgresEngine::new(&location.url, location.variable, timeout)?.retrying_after(RECONNECT_TIME);
+        let sql = PostgresEngine::new(&location.url, location.variable, timeout)?.with_retry_delay(RECONNECT_TIME);
         Ok(Self { sql, name: location.name.clone(), id: 0 })
     }
 
     /// Looks up the store without changing anything. Returns whether it exists.
-    pub(super) fn find(&mut self) -> SqlResult<bool> {
+    pub(super) fn find_store(&mut self) -> SqlResult<bool> {
         if schema::version(&mut self.sql)? > 0 {
             let rows = self.sql.query("SELECT id FROM delivery_store WHERE name = $1", &[(&self.name, Type::TEXT)])?;
             self.id = rows.first().map_or(Ok(0), |row| row.number("id"))?;
@@ -192,47 +192,47 @@ impl StoreConnection {
     /// Creates the tables and the store if they are missing.
     pub(super) fn create(&mut self) -> SqlResult<()> {
         self.migrate()?;
-        if !self.find()? {
+        if !self.find_store()? {
             let insert =
                 "WITH added AS (INSERT INTO delivery_store (name) VALUES ($1) ON CONFLICT DO NOTHING RETURNING id)
                           INSERT INTO delivery_commit (store) SELECT id FROM added";
             self.sql.query(insert, &[(&self.name, Type::TEXT)])?;
-            self.find()?;
+            self.find_store()?;
         }
         Ok(())
     }
 
     /// Runs a statement whose parameters from `$2` on are `values`.
     pub(super) fn run(&mut self, statement: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Vec<Row>> {
-        self.send(statement, &[values], SqlColumn::first)
+        self.send(statement, &[values], SqlColumn::scalar_parameter)
     }
 
     /// Runs a statement whose parameters from `$2` on are arrays, one for each column of `rows`.
     pub(super) fn run_for_rows(&mut self, statement: &str, rows: &[Vec<SqlCell<'_>>]) -> SqlResult<Vec<Row>> {
         let mut returned = Vec::new();
         for rows in rows.chunks(STATEMENT_ROWS_MAX) {
-            returned.append(&mut self.send(statement, rows, SqlColumn::array)?);
+            returned.append(&mut self.send(statement, rows, SqlColumn::array_parameter)?);
         }
         Ok(returned)
     }
 
     fn send<'a>(&mut self, statement: &str, rows: &[Vec<SqlCell<'a>>], form: ParameterForm<'a>) -> SqlResult<Vec<Row>> {
         self.sql.restart_timeout();
-        self.sql.query(statement, &parameters(&self.id, &SqlColumn::all(rows), form))
+        self.sql.query(statement, &parameters(&self.id, &SqlColumn::from_rows(rows), form))
     }
 
     /// Runs a query and converts its rows.
-    pub(super) fn all<T: FromRow>(&mut self, query: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Vec<T>> {
+    pub(super) fn query_all<T: FromRow>(&mut self, query: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Vec<T>> {
         self.run(query, values)?.iter().map(T::from_row).collect()
     }
 
     /// Runs a query, and returns the column `value` of its first row.
-    pub(super) fn value(&mut self, query: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Option<u64>> {
+    pub(super) fn query_value(&mut self, query: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Option<u64>> {
         self.run(query, values)?.first().map_or(Ok(None), |row| row.optional_number("value"))
     }
 
     /// Begins a transaction and runs `work` in it. After success, the caller must [commit](Self::commit).
-    pub(super) fn begin_with<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+    pub(super) fn begin_and_run<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
         self.sql.begin_transaction(&format!("{PLANNER_SETTINGS}; {DURABLY}"))?;
         work(self).inspect_err(|_| self.sql.roll_back_transaction())
     }
@@ -247,7 +247,7 @@ impl StoreConnection {
     }
 
     /// Runs queries that read a whole store, with [`LOAD_TIME`].
-    pub(super) fn load<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+    pub(super) fn read_with_load_timeout<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
         self.with_timeout(LOAD_TIME, |connection| connection.read(work))
     }
 
@@ -265,7 +265,7 @@ impl StoreConnection {
 
     /// Begins a transaction with `query`, in one round trip, and returns the number that it selects. The query must
     /// return one row, and have no parameters other than `$1` and `numbers`.
-    pub(super) fn begin_selecting(&mut self, query: &str, numbers: &[u64]) -> SqlResult<Option<u64>> {
+    pub(super) fn begin_with_query(&mut self, query: &str, numbers: &[u64]) -> SqlResult<Option<u64>> {
         let values = std::iter::once(self.id).chain(numbers.iter().map(|number| number.cast_signed()));
         let inline = |query: String, (value, index)| query.replace(&format!("${index}"), &format!("'{value}'::bigint"));
         let query = values.zip(1..).fold(query.to_owned(), inline);
@@ -278,10 +278,11 @@ impl StoreConnection {
     /// Runs `last` and commits, in one round trip. After [`SqlError::Failed`], nothing was applied. After
     /// [`SqlError::Unreachable`], the outcome is unknown.
     pub(super) fn commit(&mut self, last: &[RowStatement<'_>]) -> SqlResult<()> {
-        let columns: Vec<_> = last.iter().map(|(_, rows)| SqlColumn::all(rows)).collect();
+        let columns: Vec<_> = last.iter().map(|(_, rows)| SqlColumn::from_rows(rows)).collect();
         let statements = last.iter().zip(&columns);
-        let statements: Vec<_> =
-            statements.map(|((text, _), columns)| (&**text, parameters(&self.id, columns, SqlColumn::array))).collect();
+        let statements: Vec<_> = statements
+            .map(|((text, _), columns)| (&**text, parameters(&self.id, columns, SqlColumn::array_parameter)))
+            .collect();
         self.sql.restart_timeout();
         self.sql.commit_transaction(&statements)
     }
@@ -299,8 +300,8 @@ impl StoreConnection {
     }
 
     /// Waits until the next connection attempt is allowed.
-    pub(super) fn pause(&self) {
-        self.sql.pause();
+    pub(super) fn wait_before_reconnect(&self) {
+        self.sql.wait_before_reconnect();
     }
 }
 

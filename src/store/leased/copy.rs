@@ -3,7 +3,7 @@
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
-use super::changes::insert;
+use super::changes::insert_sql;
 use super::connection::{SqlCell, StoreConnection};
 use crate::store::error::{SqlError, SqlResult};
 
@@ -22,7 +22,7 @@ const TABLES: [(&str, &str); 7] = [
 const CHUNK_BYTES: usize = 8 << 20;
 
 /// Copies every table within the current transaction. Returns the number of rows in each.
-pub(super) fn all_tables(file: &Connection, store: &mut StoreConnection) -> SqlResult<Vec<(&'static str, u64)>> {
+pub(super) fn copy_all_tables(file: &Connection, store: &mut StoreConnection) -> SqlResult<Vec<(&'static str, u64)>> {
     for (table, _) in TABLES {
         if !store.run(&format!("SELECT FROM delivery_{table} WHERE store = $1 LIMIT 1"), Vec::new())?.is_empty() {
             return Err(SqlError::Failed("the store is not empty; choose another --store-name".to_owned()));
@@ -32,25 +32,26 @@ pub(super) fn all_tables(file: &Connection, store: &mut StoreConnection) -> SqlR
 }
 
 fn copy_table(file: &Connection, source: &str, store: &mut StoreConnection, table: &str) -> SqlResult<u64> {
-    let mut columns = columns_of(file, source).map_err(unreadable)?;
+    let mut columns = table_columns(file, source).map_err(source_read_error)?;
     // PostgreSQL numbers these rows itself, in the order in which they arrive.
     let is_renumbered = table == "recent_events";
     columns.retain(|(name, _)| !is_renumbered || name != "id");
     let names = columns.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
     let order = if is_renumbered { "ORDER BY id" } else { "" };
-    let mut select = file.prepare(&format!("SELECT {names} FROM {source} {order}")).map_err(unreadable)?;
+    let mut select = file.prepare(&format!("SELECT {names} FROM {source} {order}")).map_err(source_read_error)?;
     let read =
         |row: &rusqlite::Row<'_>| (0..columns.len()).map(|index| row.get(index)).collect::<Result<Vec<Value>, _>>();
-    let mut rows = select.query_map([], read).map_err(unreadable)?.peekable();
-    let (statement, mut chunk, mut bytes, mut count) = (insert(table, &names), Vec::new(), 0, 0);
+    let mut rows = select.query_map([], read).map_err(source_read_error)?.peekable();
+    let (statement, mut chunk, mut bytes, mut count) = (insert_sql(table, &names), Vec::new(), 0, 0);
     while let Some(row) = rows.next() {
-        let row = row.map_err(unreadable)?;
-        bytes += row.iter().map(|value| size_of::<Value>() + bytes_of(value).map_or(0, <[u8]>::len)).sum::<usize>();
+        let row = row.map_err(source_read_error)?;
+        bytes += row.iter().map(|value| size_of::<Value>() + value_bytes(value).map_or(0, <[u8]>::len)).sum::<usize>();
         chunk.push(row);
         count += 1;
         if bytes >= CHUNK_BYTES || rows.peek().is_none() {
-            let cells =
-                chunk.iter().map(|row| row.iter().zip(&columns).map(|(value, (_, kind))| cell(value, kind)).collect());
+            let cells = chunk
+                .iter()
+                .map(|row| row.iter().zip(&columns).map(|(value, (_, kind))| to_sql_cell(value, kind)).collect());
             store.run_for_rows(&statement, &cells.collect::<Vec<_>>())?;
             (chunk, bytes) = (Vec::new(), 0);
         }
@@ -59,22 +60,22 @@ fn copy_table(file: &Connection, source: &str, store: &mut StoreConnection, tabl
 }
 
 /// Returns the name and declared type of each column.
-fn columns_of(file: &Connection, table: &str) -> rusqlite::Result<Vec<(String, String)>> {
+fn table_columns(file: &Connection, table: &str) -> rusqlite::Result<Vec<(String, String)>> {
     let mut query = file.prepare("SELECT name, type FROM pragma_table_info(?1)")?;
     query.query_map([table], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
 }
 
-fn cell<'a>(value: &'a Value, declared_type: &str) -> SqlCell<'a> {
+fn to_sql_cell<'a>(value: &'a Value, declared_type: &str) -> SqlCell<'a> {
     match (value, declared_type) {
         (Value::Integer(number), _) => SqlCell::Number(Some(*number)),
         (Value::Real(real), _) => (*real).into(),
         (Value::Null, "INTEGER") => SqlCell::Number(None),
         (Value::Null, "REAL") => SqlCell::Real(None),
-        _ => SqlCell::Bytes(bytes_of(value)),
+        _ => SqlCell::Bytes(value_bytes(value)),
     }
 }
 
-fn bytes_of(value: &Value) -> Option<&[u8]> {
+fn value_bytes(value: &Value) -> Option<&[u8]> {
     match value {
         Value::Text(text) => Some(text.as_bytes()),
         Value::Blob(bytes) => Some(bytes),
@@ -82,6 +83,6 @@ fn bytes_of(value: &Value) -> Option<&[u8]> {
     }
 }
 
-fn unreadable(error: rusqlite::Error) -> SqlError {
+fn source_read_error(error: rusqlite::Error) -> SqlError {
     SqlError::Failed(format!("cannot read delivery.db: {error}"))
 }

@@ -22,7 +22,7 @@ const LOADING: &str = " (loading)";
 
 /// The lease as the database last reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LeaseReading {
+pub(crate) struct LeaseSnapshot {
     /// How often the lease has been taken.
     pub(crate) term: u64,
     /// The holder's address, unless the lease has expired.
@@ -103,10 +103,10 @@ impl StoreLease {
     }
 
     /// Reads the lease. Also returns whether this process may take it.
-    pub(crate) fn state(&mut self) -> SqlResult<(LeaseReading, bool)> {
+    pub(crate) fn read_state(&mut self) -> SqlResult<(LeaseSnapshot, bool)> {
         self.prepare()?;
         let (state, instance) =
-            self.connection.with_timeout((self.time / 3).clamp(CHECK_TIME_MIN, SETUP_TIME), read)?;
+            self.connection.with_timeout((self.time / 3).clamp(CHECK_TIME_MIN, SETUP_TIME), read_lease)?;
         let is_available = state.address.is_none() || instance == Some(self.instance);
         Ok((state, is_available))
     }
@@ -127,13 +127,13 @@ impl StoreLease {
         );
         let loading = format!("{address}{LOADING}");
         let values = cells![self.instance, holder, &*loading, self.routes_devices, whole_ms(self.time)];
-        let term = self.connection.value(&take, values)?;
+        let term = self.connection.query_value(&take, values)?;
         let (location, address) = (self.location.clone(), address.to_owned());
         Ok(term.map(|term| LeaseGrant { location, lease_time: self.time, holder, term, address }))
     }
 
     /// Shows other relays that the holder has loaded the store and serves it.
-    pub(crate) fn announce(&mut self, grant: &LeaseGrant) -> SqlResult<()> {
+    pub(crate) fn announce_loaded(&mut self, grant: &LeaseGrant) -> SqlResult<()> {
         let announce = "UPDATE delivery_store SET address = $3 WHERE id = $1 AND holder = $2";
         self.connection.run(announce, cells![grant.holder, &*grant.address]).map(drop)
     }
@@ -161,7 +161,7 @@ impl StoreLease {
                      WHERE id = $1 AND holder = $2 RETURNING term AS value, ({DURABLY})"
         );
         let address = is_loaded.then_some(&*grant.address);
-        Ok(self.connection.value(&renew, cells![grant.holder, whole_ms(self.time), address])?.is_some())
+        Ok(self.connection.query_value(&renew, cells![grant.holder, whole_ms(self.time), address])?.is_some())
     }
 
     /// Lets another process take the lease at once.
@@ -172,7 +172,7 @@ impl StoreLease {
 }
 
 /// Returns the lease, and the id of the process that took it last.
-pub(super) fn read(connection: &mut StoreConnection) -> SqlResult<(LeaseReading, Option<u64>)> {
+pub(super) fn read_lease(connection: &mut StoreConnection) -> SqlResult<(LeaseSnapshot, Option<u64>)> {
     let query = "SELECT term, instance, address,
                         greatest(0, ceil(1000 * extract(epoch FROM expires_at - clock_timestamp())))::bigint AS ms
                  FROM delivery_store WHERE id = $1";
@@ -182,7 +182,7 @@ pub(super) fn read(connection: &mut StoreConnection) -> SqlResult<(LeaseReading,
     let address = row.optional_text("address")?.filter(|_| !remaining.is_zero());
     let loading = address.as_deref().and_then(|address| address.strip_suffix(LOADING)).map(str::to_owned);
     let (is_loading, address) = (loading.is_some(), loading.or(address));
-    Ok((LeaseReading { term: row.number("term")?, address, remaining, is_loading }, row.optional_number("instance")?))
+    Ok((LeaseSnapshot { term: row.number("term")?, address, remaining, is_loading }, row.optional_number("instance")?))
 }
 
 fn random() -> u64 {

@@ -7,7 +7,7 @@
 //! | `lease.rs` | Takes, renews and releases the lease |
 //! | `backend.rs` | Commits under the lease, and resolves commits whose outcome is unknown |
 //! | `batch.rs`, `changes.rs` | Turn a commit's edits into a few statements |
-//! | `letters.rs`, `read.rs` | Dead letters, queries and recovery |
+//! | `dead_letters.rs`, `read.rs` | Dead letters, queries and recovery |
 //! | `offline.rs`, `copy.rs` | Access for commands, without the lease |
 
 mod backend;
@@ -15,8 +15,8 @@ mod batch;
 mod changes;
 mod connection;
 mod copy;
+mod dead_letters;
 mod lease;
-mod letters;
 mod offline;
 mod read;
 mod schema;
@@ -29,10 +29,10 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, unbounded};
 
 use super::handle::{StoreHandle, StoreRequest};
-use super::recovered::RecoveredState;
-use super::rows::{PendingRow, StoreAnswer};
+use super::recovered_state::RecoveredState;
+use super::rows::{PendingRow, StoreResponse};
 use super::worker::StoreWorker;
-use super::{DEAD_LETTERS_MAX, Recovered};
+use super::{DEAD_LETTERS_MAX, RecoveredSessions};
 use crate::base::lease_term::LeaseTerm;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
@@ -40,7 +40,7 @@ use backend::PostgresBackend;
 
 pub(crate) use super::error::SqlError;
 pub(crate) use connection::StoreLocation;
-pub(crate) use lease::{LeaseGrant, LeaseReading, StoreLease};
+pub(crate) use lease::{LeaseGrant, LeaseSnapshot, StoreLease};
 pub(crate) use offline::OfflineStore;
 
 /// A store that this relay may write for one term of the lease.
@@ -70,20 +70,20 @@ impl LeasedStore {
         &mut self,
         sequence_block: u64,
         recent_max: usize,
-    ) -> Result<(Recovered, RecoveredState), Box<dyn Error>> {
-        Ok((self.backend.recover(sequence_block)?, self.backend.state(recent_max)?))
+    ) -> Result<(RecoveredSessions, RecoveredState), Box<dyn Error>> {
+        Ok((self.backend.recover(sequence_block)?, self.backend.load_state(recent_max)?))
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
-    pub(crate) fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> Result<(), Box<dyn Error>> {
-        self.backend.each_pending(take)
+    pub(crate) fn for_each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> Result<(), Box<dyn Error>> {
+        self.backend.for_each_pending(take)
     }
 
     /// Serves the handles on the calling thread, until they are all dropped or the term ends. Calls `on_ready` first.
     pub(crate) fn run(
         self,
         metrics: Arc<CoreMetrics>,
-        answer: impl FnMut(CoreId, StoreAnswer),
+        answer: impl FnMut(CoreId, StoreResponse),
         on_ready: impl FnOnce(),
     ) {
         let Self { backend, queue, handle } = self;

@@ -4,11 +4,11 @@ use std::error::Error;
 use std::time::Duration;
 
 use super::connection::{StoreConnection, StoreLocation, cells};
-use super::{copy, lease, letters, read};
+use super::{copy, dead_letters, lease, read};
 use crate::store::OpenStore;
 use crate::store::error::{SqlError, SqlResult};
 use crate::store::query::StoreQuery;
-use crate::store::rows::Found;
+use crate::store::rows::QueryResult;
 
 /// The timeout of connecting, and of each statement.
 const COMMAND_TIME: Duration = Duration::from_secs(30);
@@ -18,9 +18,9 @@ pub(crate) struct OfflineStore(StoreConnection);
 
 impl OfflineStore {
     /// Opens a store without creating anything.
-    pub(crate) fn existing(location: &StoreLocation) -> SqlResult<Self> {
+    pub(crate) fn open_existing(location: &StoreLocation) -> SqlResult<Self> {
         let mut connection = StoreConnection::new(location, COMMAND_TIME)?;
-        if !connection.find()? {
+        if !connection.find_store()? {
             let name = &location.name;
             return Err(SqlError::Failed(format!("the session database has no store {name:?}; check --store-name")));
         }
@@ -41,30 +41,35 @@ impl OfflineStore {
 
     /// Returns the address of the relay that holds the lease.
     pub(crate) fn active_address(&mut self) -> SqlResult<Option<String>> {
-        lease::read(&mut self.0).map(|(state, _)| state.address)
+        lease::read_lease(&mut self.0).map(|(state, _)| state.address)
     }
 
-    pub(crate) fn query(&mut self, query: &StoreQuery) -> SqlResult<Found> {
+    pub(crate) fn query(&mut self, query: &StoreQuery) -> SqlResult<QueryResult> {
         self.0.read(|connection| read::query(connection, query))
     }
 
     /// Deletes a dead letter. Returns whether it existed.
     pub(crate) fn drop_dead_letter(&mut self, id: &str) -> Result<bool, Box<dyn Error>> {
-        self.change(|connection| Ok(letters::delete(connection, &[cells![id]])? > 0))
+        self.run_exclusive_transaction(|connection| Ok(dead_letters::delete(connection, &[cells![id]])? > 0))
     }
 
     /// Copies all rows of `source` into this store, which must be empty. Returns the number of rows in each table.
     pub(crate) fn copy_from(&mut self, source: &OpenStore) -> Result<Vec<(&'static str, u64)>, Box<dyn Error>> {
-        self.change(|connection| copy::all_tables(source.backend.database().connection(), connection))
+        self.run_exclusive_transaction(|connection| {
+            copy::copy_all_tables(source.backend.database().connection(), connection)
+        })
     }
 
     /// Runs `work` in a transaction that keeps relays from taking the lease.
-    fn change<T>(&mut self, work: impl FnOnce(&mut StoreConnection) -> SqlResult<T>) -> Result<T, Box<dyn Error>> {
-        let result = self.0.begin_with(|connection| {
+    fn run_exclusive_transaction<T>(
+        &mut self,
+        work: impl FnOnce(&mut StoreConnection) -> SqlResult<T>,
+    ) -> Result<T, Box<dyn Error>> {
+        let result = self.0.begin_and_run(|connection| {
             // Clearing the holder keeps a relay whose lease has expired from renewing it.
             let lock = "UPDATE delivery_store SET holder = NULL WHERE id = $1 AND expires_at <= clock_timestamp()
                         RETURNING term AS value";
-            if connection.value(lock, Vec::new())?.is_none() {
+            if connection.query_value(lock, Vec::new())?.is_none() {
                 return Err(SqlError::Failed("a relay is active on this store; stop its relays first".to_owned()));
             }
             work(connection)

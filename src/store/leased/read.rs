@@ -1,13 +1,13 @@
 //! Answers queries, and loads a store for a relay that has taken its lease.
 
 use super::connection::{SqlCell, StoreConnection, cells};
-use crate::store::Recovered;
+use crate::store::RecoveredSessions;
 use crate::store::decode::{FromRow, RowReader};
 use crate::store::error::SqlResult;
-use crate::store::query::{SessionLetters, StoreQuery};
+use crate::store::query::{SessionDeadLetterQuery, StoreQuery};
 use crate::store::recent_events::RecentEventsRow;
-use crate::store::recovered::RecoveredState;
-use crate::store::rows::{Found, PendingRow, Question};
+use crate::store::recovered_state::RecoveredState;
+use crate::store::rows::{DeliveryQuery, PendingRow, QueryResult};
 
 /// The most rows that one page examines.
 const PAGE_ROWS_MAX: usize = 4096;
@@ -20,10 +20,10 @@ const EVENT_WEIGHT: &str = "length(event_id) + length(posted)";
 const LETTER_WEIGHT: &str = "length(id) + length(session) + coalesce(length(tenant), 0) + length(subscription_id) \
                              + length(event_id) + length(payload)";
 
-pub(super) fn query(connection: &mut StoreConnection, query: &StoreQuery) -> SqlResult<Found> {
+pub(super) fn query(connection: &mut StoreConnection, query: &StoreQuery) -> SqlResult<QueryResult> {
     match query {
-        StoreQuery::Released(question) => answer(connection, question),
-        StoreQuery::SessionLetters(SessionLetters { session, tenant, after, limit, bytes_max }) => {
+        StoreQuery::Released(question) => run_delivery_query(connection, question),
+        StoreQuery::SessionLetters(SessionDeadLetterQuery { session, tenant, after, limit, bytes_max }) => {
             let candidates = "SELECT letters.* FROM delivery_dead_letter_count owner, LATERAL (
                                   SELECT * FROM delivery_dead_letter t
                                   WHERE t.session = $4 AND t.store = $1 AND coalesce(t.tenant, '') = owner.tenant
@@ -31,69 +31,76 @@ pub(super) fn query(connection: &mut StoreConnection, query: &StoreQuery) -> Sql
                                   ORDER BY id LIMIT $2
                               ) letters
                               WHERE owner.session = $4 AND owner.store = $1 AND ($5 IS NULL OR owner.tenant = $5)";
-            letters(connection, candidates, cells![&**session, tenant.as_deref(), &**after], *limit, *bytes_max)
+            query_dead_letters(
+                connection,
+                candidates,
+                cells![&**session, tenant.as_deref(), &**after],
+                *limit,
+                *bytes_max,
+            )
         }
-        StoreQuery::SessionLetterCount(SessionLetters { session, tenant, .. }) => {
+        StoreQuery::SessionLetterCount(SessionDeadLetterQuery { session, tenant, .. }) => {
             let count = "SELECT sum(letters)::bigint AS value FROM delivery_dead_letter_count
                          WHERE session = $2 AND store = $1 AND ($3 IS NULL OR tenant = $3)";
-            Ok(Found::Count(connection.value(count, cells![&**session, tenant.as_deref()])?.unwrap_or(0)))
+            Ok(QueryResult::Count(connection.query_value(count, cells![&**session, tenant.as_deref()])?.unwrap_or(0)))
         }
     }
 }
 
-fn answer(connection: &mut StoreConnection, question: &Question) -> SqlResult<Found> {
+fn run_delivery_query(connection: &mut StoreConnection, question: &DeliveryQuery) -> SqlResult<QueryResult> {
     match question {
-        Question::Events { session, sequences, bytes_max } => {
+        DeliveryQuery::Events { session, sequences, bytes_max } => {
             let candidates =
                 "SELECT * FROM delivery_event WHERE store = $1 AND session = $4 AND sequence >= $5 AND sequence < $6";
             let (values, limit) =
                 (cells![*session, sequences.start, sequences.end], bytes_max / SMALL_EVENT_BYTES + 16);
-            let (rows, more) = page(connection, [candidates, "sequence", EVENT_WEIGHT], values, limit, *bytes_max)?;
-            Ok(Found::Events { rows, more })
+            let (rows, more) =
+                query_page(connection, [candidates, "sequence", EVENT_WEIGHT], values, limit, *bytes_max)?;
+            Ok(QueryResult::Events { rows, more })
         }
-        Question::SequenceOf { session, event_id } => {
+        DeliveryQuery::SequenceOf { session, event_id } => {
             // An aggregate or a limit would tempt the planner to walk the primary key.
             let first = "SELECT min(sequence) AS value FROM (
                              SELECT sequence FROM delivery_event
                              WHERE store = $1 AND session = $2 AND event_id = $3 AND replayable = 1 OFFSET 0
                          ) matches";
-            Ok(Found::Sequence(connection.value(first, cells![*session, &**event_id])?))
+            Ok(QueryResult::Sequence(connection.query_value(first, cells![*session, &**event_id])?))
         }
-        Question::DeadLetters { tenant, after, limit, bytes_max } => {
+        DeliveryQuery::DeadLetters { tenant, after, limit, bytes_max } => {
             let candidates = match tenant {
                 None => "SELECT * FROM delivery_dead_letter WHERE store = $1 AND id > $4",
                 Some(_) => "SELECT * FROM delivery_dead_letter WHERE tenant = $5 AND store = $1 AND id > $4",
             };
             let values = cells![after.as_deref().unwrap_or_default(), tenant.as_deref()];
-            letters(connection, candidates, values, *limit, *bytes_max)
+            query_dead_letters(connection, candidates, values, *limit, *bytes_max)
         }
-        Question::DeadLetterCount(tenant) => {
+        DeliveryQuery::DeadLetterCount(tenant) => {
             let count = "SELECT sum(letters)::bigint AS value FROM delivery_dead_letter_count
                          WHERE store = $1 AND tenant = $2 AND tenant <> ''";
-            Ok(Found::Count(connection.value(count, cells![&**tenant])?.unwrap_or(0)))
+            Ok(QueryResult::Count(connection.query_value(count, cells![&**tenant])?.unwrap_or(0)))
         }
-        Question::DeadLetter(id) => {
-            let rows =
-                connection.all("SELECT * FROM delivery_dead_letter WHERE store = $1 AND id = $2", cells![&**id])?;
-            Ok(Found::DeadLetters { rows, more: false })
+        DeliveryQuery::DeadLetter(id) => {
+            let rows = connection
+                .query_all("SELECT * FROM delivery_dead_letter WHERE store = $1 AND id = $2", cells![&**id])?;
+            Ok(QueryResult::DeadLetters { rows, more: false })
         }
     }
 }
 
-fn letters(
+fn query_dead_letters(
     connection: &mut StoreConnection,
     candidates: &str,
     values: Vec<SqlCell<'_>>,
     limit: usize,
     bytes_max: usize,
-) -> SqlResult<Found> {
-    let (rows, more) = page(connection, [candidates, "id", LETTER_WEIGHT], values, limit, bytes_max)?;
-    Ok(Found::DeadLetters { rows, more })
+) -> SqlResult<QueryResult> {
+    let (rows, more) = query_page(connection, [candidates, "id", LETTER_WEIGHT], values, limit, bytes_max)?;
+    Ok(QueryResult::DeadLetters { rows, more })
 }
 
 /// Returns the first `candidates` in `order` whose `weight` fits into `bytes_max`, at least one, and whether there are
 /// more. The parameters of `candidates` begin with `$4`. Rows that do not fit are not sent.
-fn page<T: FromRow>(
+fn query_page<T: FromRow>(
     connection: &mut StoreConnection,
     [candidates, order, weight]: [&str; 3],
     values: Vec<SqlCell<'_>>,
@@ -115,11 +122,12 @@ fn page<T: FromRow>(
     Ok((rows, more))
 }
 
-pub(super) fn sessions(connection: &mut StoreConnection) -> SqlResult<Recovered> {
+pub(super) fn load_sessions(connection: &mut StoreConnection) -> SqlResult<RecoveredSessions> {
     let subscriptions = "SELECT * FROM delivery_subscription WHERE store = $1 ORDER BY session, number";
-    Ok(Recovered {
-        sessions: connection.all("SELECT * FROM delivery_session WHERE store = $1 ORDER BY incarnation", Vec::new())?,
-        subscriptions: connection.all(subscriptions, Vec::new())?,
+    Ok(RecoveredSessions {
+        sessions: connection
+            .query_all("SELECT * FROM delivery_session WHERE store = $1 ORDER BY incarnation", Vec::new())?,
+        subscriptions: connection.query_all(subscriptions, Vec::new())?,
     })
 }
 
@@ -139,13 +147,13 @@ pub(super) fn missing_sessions(connection: &mut StoreConnection, table: &str) ->
 }
 
 /// Passes every pending delivery to `take`, ordered by session and sequence.
-pub(super) fn each_pending(connection: &mut StoreConnection, take: &mut dyn FnMut(PendingRow)) -> SqlResult<()> {
+pub(super) fn for_each_pending(connection: &mut StoreConnection, take: &mut dyn FnMut(PendingRow)) -> SqlResult<()> {
     let query = "SELECT * FROM delivery_pending WHERE store = $1 AND (session, sequence, subscription) > ($2, $3, $4)
                  ORDER BY session, sequence, subscription LIMIT $5";
     connection.prefer_indexes()?;
     let mut after = [SqlCell::Number(Some(i64::MIN)); 3];
     loop {
-        let rows: Vec<PendingRow> = connection.all(query, [after.to_vec(), cells![LOADED_ROWS]].concat())?;
+        let rows: Vec<PendingRow> = connection.query_all(query, [after.to_vec(), cells![LOADED_ROWS]].concat())?;
         let Some(last) = rows.last() else { return Ok(()) };
         after = [last.session.into(), last.sequence.into(), last.subscription.into()];
         rows.into_iter().for_each(&mut *take);
@@ -153,7 +161,7 @@ pub(super) fn each_pending(connection: &mut StoreConnection, take: &mut dyn FnMu
 }
 
 /// Loads the remaining state, with about `recent_max` recent events.
-pub(super) fn state(connection: &mut StoreConnection, recent_max: usize) -> SqlResult<RecoveredState> {
+pub(super) fn load_state(connection: &mut StoreConnection, recent_max: usize) -> SqlResult<RecoveredState> {
     let select = |table: &str, rest: &str| format!("SELECT * FROM delivery_{table} WHERE store = $1 {rest}");
     let leases = select("pending", "AND leased_attempt = attempts ORDER BY last_attempt_at_ms NULLS FIRST, sequence");
     let spans = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
@@ -164,19 +172,19 @@ pub(super) fn state(connection: &mut StoreConnection, recent_max: usize) -> SqlR
                     WHERE store = $1 AND attempts = 0
                     GROUP BY session, arrived_at_ms / 1000";
     Ok(RecoveredState {
-        sessions: connection.all(&select("session", ""), Vec::new())?,
-        ended: connection.all(&select("ended_session", "ORDER BY ended_at_ms"), Vec::new())?,
-        rejections: connection.all(&select("pending", "AND rejected_attempt = attempts"), Vec::new())?,
-        leases: connection.all(&leases, Vec::new())?,
-        suspects: connection.all(&select("pending", "AND worker_failures > 0"), Vec::new())?,
-        recent: recent(connection, recent_max)?,
-        arrivals: connection.all(arrivals, Vec::new())?,
-        history: connection.all(spans, Vec::new())?,
+        sessions: connection.query_all(&select("session", ""), Vec::new())?,
+        ended: connection.query_all(&select("ended_session", "ORDER BY ended_at_ms"), Vec::new())?,
+        rejections: connection.query_all(&select("pending", "AND rejected_attempt = attempts"), Vec::new())?,
+        leases: connection.query_all(&leases, Vec::new())?,
+        suspects: connection.query_all(&select("pending", "AND worker_failures > 0"), Vec::new())?,
+        recent: load_recent_events(connection, recent_max)?,
+        arrivals: connection.query_all(arrivals, Vec::new())?,
+        history: connection.query_all(spans, Vec::new())?,
     })
 }
 
 /// Loads the newest rows of recent events, until they hold at least `events_max` events. Returns the oldest first.
-fn recent(connection: &mut StoreConnection, events_max: usize) -> SqlResult<Vec<RecentEventsRow>> {
+fn load_recent_events(connection: &mut StoreConnection, events_max: usize) -> SqlResult<Vec<RecentEventsRow>> {
     let query = "SELECT * FROM delivery_recent_events WHERE store = $1 AND id < $2 ORDER BY id DESC LIMIT $3";
     let (mut loaded, mut events, mut before) = (Vec::new(), 0, i64::MAX.cast_unsigned());
     while events < events_max {

@@ -13,8 +13,8 @@ use crate::base::time::Deadline;
 use crate::engine::service::CoreId;
 use crate::store::backend::StoreBackend;
 use crate::store::handle::StoreHandle;
-use crate::store::rows::{Edit, StoreAnswer};
-use crate::store::tests::{ScratchSchema, session};
+use crate::store::rows::{Edit, StoreResponse};
+use crate::store::tests::{ScratchSchema, session_row};
 use crate::store::worker::StoreWorker;
 
 /// Long enough that a lease never expires by itself.
@@ -36,7 +36,7 @@ impl ScratchStore {
     /// Opens the default store as a new process does once the lease has expired.
     pub(in crate::store) fn take_over(&self, dead_letters_max: u64) -> PostgresBackend {
         let mut lease = self.lease("default", false);
-        self.expire();
+        self.expire_lease();
         open(&lease.acquire("new").unwrap().unwrap(), dead_letters_max)
     }
 
@@ -50,7 +50,7 @@ impl ScratchStore {
         self.0.connect().execute(statements).unwrap();
     }
 
-    fn expire(&self) {
+    fn expire_lease(&self) {
         self.run("UPDATE delivery_store SET expires_at = now()");
     }
 }
@@ -59,11 +59,11 @@ fn open(grant: &LeaseGrant, dead_letters_max: u64) -> PostgresBackend {
     PostgresBackend::open(grant, Arc::new(LeaseTerm::new(1, Deadline(u64::MAX))), dead_letters_max).unwrap()
 }
 
-fn save(store: &mut PostgresBackend, incarnation: u64) -> Result<(), String> {
-    store.write([Edit::SaveSession(session(incarnation))].iter(), &[]).map_err(|error| error.to_string())
+fn save_session(store: &mut PostgresBackend, incarnation: u64) -> Result<(), String> {
+    store.write([Edit::SaveSession(session_row(incarnation))].iter(), &[]).map_err(|error| error.to_string())
 }
 
-fn sessions(store: &mut PostgresBackend) -> Vec<u64> {
+fn stored_incarnations(store: &mut PostgresBackend) -> Vec<u64> {
     store.recover(0).unwrap().sessions.iter().map(|row| row.incarnation).collect()
 }
 
@@ -74,7 +74,7 @@ fn a_lease_has_one_holder_until_it_is_released_or_expires() {
     let (mut first, mut second) = (store.lease("default", false), store.lease("default", false));
     let grant = first.acquire("a").unwrap().unwrap();
     assert!(second.acquire("b").unwrap().is_none() && first.renew(&grant, true).unwrap());
-    let (state, is_available) = second.state().unwrap();
+    let (state, is_available) = second.read_state().unwrap();
     assert_eq!((state.term, state.address.as_deref(), is_available), (1, Some("a"), false));
     assert!(state.remaining > LEASE_TIME / 2 && state.remaining <= LEASE_TIME);
 
@@ -84,7 +84,7 @@ fn a_lease_has_one_holder_until_it_is_released_or_expires() {
     first.release(&grant).unwrap();
     assert!(first.acquire("a").unwrap().is_none(), "a late release must not end the next term");
 
-    store.expire();
+    store.expire_lease();
     assert_eq!(first.acquire("a").unwrap().unwrap().term(), 3);
     assert!(!second.renew(&taken, true).unwrap());
     assert!(first.acquire("a").unwrap().is_some(), "a process need not wait for its own lease");
@@ -96,13 +96,13 @@ fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
     let store = ScratchStore::new();
     let (mut holder, mut standby) = (store.lease("default", false), store.lease("default", false));
     let mut is_loading = || {
-        let (state, is_available) = standby.state().unwrap();
+        let (state, is_available) = standby.read_state().unwrap();
         assert_eq!((state.address.as_deref(), is_available), (Some("a"), false));
         state.is_loading
     };
     let grant = holder.acquire("a").unwrap().unwrap();
     assert!(holder.renew(&grant, false).unwrap() && is_loading());
-    holder.announce(&grant).unwrap();
+    holder.announce_loaded(&grant).unwrap();
     assert!(!is_loading());
     let grant = holder.acquire("a").unwrap().unwrap();
     assert!(is_loading() && holder.renew(&grant, true).unwrap() && !is_loading());
@@ -119,7 +119,7 @@ fn a_standby_with_a_short_lease_reconnects_although_logging_in_is_slow() {
     store.run(&format!(
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name = '{name}'"
     ));
-    assert!(lease.state().unwrap().1);
+    assert!(lease.read_state().unwrap().1);
 }
 
 #[test]
@@ -148,11 +148,11 @@ fn relays_that_start_together_create_the_tables_once_and_one_gets_the_lease() {
 fn an_earlier_holder_cannot_commit_after_a_takeover() {
     let store = ScratchStore::new();
     let mut paused = store.take_over(9);
-    save(&mut paused, 1).unwrap();
+    save_session(&mut paused, 1).unwrap();
     let mut active = store.take_over(9);
-    assert!(save(&mut paused, 2).is_err() && paused.has_closed());
-    save(&mut active, 3).unwrap();
-    assert_eq!(sessions(&mut active), [1, 3]);
+    assert!(save_session(&mut paused, 2).is_err() && paused.has_closed());
+    save_session(&mut active, 3).unwrap();
+    assert_eq!(stored_incarnations(&mut active), [1, 3]);
 }
 
 #[test]
@@ -160,8 +160,8 @@ fn an_earlier_holder_cannot_commit_after_a_takeover() {
 fn a_commit_fails_once_the_lease_has_expired() {
     let store = ScratchStore::new();
     let mut backend = store.take_over(9);
-    store.expire();
-    assert!(save(&mut backend, 1).is_err() && backend.has_closed());
+    store.expire_lease();
+    assert!(save_session(&mut backend, 1).is_err() && backend.has_closed());
 }
 
 #[test]
@@ -172,35 +172,35 @@ fn a_takeover_ends_the_open_transaction_of_a_paused_relay() {
     let mut paused = store.0.connect();
     paused.set_timeout(LEASE_TIME);
     paused.begin_transaction("UPDATE delivery_commit SET number = number + 1").unwrap();
-    save(&mut store.take_over(9), 1).unwrap();
+    save_session(&mut store.take_over(9), 1).unwrap();
     assert!(paused.commit_transaction(&[]).is_err());
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn a_database_that_has_lost_commits_ends_the_term() {
+fn lease_term_ends_when_the_database_has_lost_commits() {
     let store = ScratchStore::new();
     let mut backend = store.take_over(9);
-    save(&mut backend, 1).unwrap();
+    save_session(&mut backend, 1).unwrap();
     store.run("UPDATE delivery_commit SET number = previous; DELETE FROM delivery_session");
-    assert!(save(&mut backend, 2).is_err() && backend.has_closed());
+    assert!(save_session(&mut backend, 2).is_err() && backend.has_closed());
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn a_refused_commit_leaves_nothing_and_keeps_the_term() {
+fn rejected_commit_writes_nothing_and_keeps_the_lease() {
     let store = ScratchStore::new();
     let mut backend = store.take_over(9);
     store.run("ALTER TABLE delivery_session ADD CHECK (incarnation <> 2)");
     let edits = [
-        Edit::SaveSession(session(1)),
+        Edit::SaveSession(session_row(1)),
         Edit::EndSession(1),
-        Edit::SaveSession(session(1)),
-        Edit::SaveSession(session(2)),
+        Edit::SaveSession(session_row(1)),
+        Edit::SaveSession(session_row(2)),
     ];
     assert!(backend.write(edits.iter(), &[]).is_err() && !backend.has_closed());
-    save(&mut backend, 3).unwrap();
-    assert_eq!(sessions(&mut backend), [3]);
+    save_session(&mut backend, 3).unwrap();
+    assert_eq!(stored_incarnations(&mut backend), [3]);
 }
 
 #[test]
@@ -213,11 +213,11 @@ fn a_holder_that_cannot_reconnect_gives_up_its_term() {
     grant.location.url += &format!("&user={role}&password={role}");
     grant.lease_time = Duration::from_millis(300);
     let mut backend = open(&grant, 9);
-    save(&mut backend, 1).unwrap();
+    save_session(&mut backend, 1).unwrap();
     store.run(&format!("ALTER ROLE {role} NOLOGIN"));
     store.run(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'"));
     // The server process may commit once more before it handles the signal.
-    assert!((2..1000).any(|incarnation| save(&mut backend, incarnation).is_err()) && backend.has_closed());
+    assert!((2..1000).any(|incarnation| save_session(&mut backend, incarnation).is_err()) && backend.has_closed());
     store.run(&format!("DROP ROLE {role}"));
 }
 
@@ -231,14 +231,14 @@ fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
     let worker = StoreWorker::new(store.take_over(9), queue, handle.health(), Arc::default(), answer);
     let thread = std::thread::spawn(move || worker.run());
     store.run("ALTER TABLE delivery_session ADD CONSTRAINT refuse CHECK (incarnation <> 1)");
-    handle.commit(CoreId(0), 1, Vec::new(), vec![Edit::SaveSession(session(1))]);
-    assert_eq!(answers.recv().unwrap(), StoreAnswer::Failed { ticket: 1 });
+    handle.commit(CoreId(0), 1, Vec::new(), vec![Edit::SaveSession(session_row(1))]);
+    assert_eq!(answers.recv().unwrap(), StoreResponse::Failed { ticket: 1 });
     handle.commit(CoreId(0), 2, Vec::new(), Vec::new());
-    assert_eq!(answers.recv().unwrap(), StoreAnswer::Failed { ticket: 2 });
+    assert_eq!(answers.recv().unwrap(), StoreResponse::Failed { ticket: 2 });
     store.run("ALTER TABLE delivery_session DROP CONSTRAINT refuse");
     handle.commit(CoreId(0), 3, Vec::new(), Vec::new());
-    assert_eq!(answers.recv().unwrap(), StoreAnswer::Committed { ticket: 3 });
-    assert_eq!(sessions(&mut store.take_over(9)), [1]);
+    assert_eq!(answers.recv().unwrap(), StoreResponse::Committed { ticket: 3 });
+    assert_eq!(stored_incarnations(&mut store.take_over(9)), [1]);
     drop(handle);
     thread.join().unwrap();
 }
@@ -248,9 +248,9 @@ fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
 fn stores_with_different_names_have_their_own_leases_and_rows() {
     let store = ScratchStore::new();
     let mut backends = ["a", "b"].map(|name| open(&store.lease(name, false).acquire(name).unwrap().unwrap(), 9));
-    backends.iter_mut().for_each(|backend| save(backend, 1).unwrap());
+    backends.iter_mut().for_each(|backend| save_session(backend, 1).unwrap());
     backends[0].write([Edit::EndSession(1)].iter(), &[]).unwrap();
-    assert_eq!(backends.each_mut().map(sessions), [vec![], vec![1]]);
+    assert_eq!(backends.each_mut().map(stored_incarnations), [vec![], vec![1]]);
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn only_one_store_at_a_time_routes_devices() {
     let (mut first, mut second) = (store.lease("a", true), store.lease("b", true));
     let grant = first.acquire("a").unwrap().unwrap();
     assert!(second.acquire("b").is_err_and(|error| error.to_string().contains(r#"store "a" already routes"#)));
-    store.expire();
+    store.expire_lease();
     assert!(second.acquire("b").unwrap().is_some());
     assert!(!first.renew(&grant, true).unwrap() && first.acquire("a").is_err());
 }

@@ -20,7 +20,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, Error, Row, SimpleQueryMessag
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::tls::PostgresTls;
-use super::{SqlParameter, SqlStatement, combined, sql_error};
+use super::{SqlParameter, SqlStatement, combine_errors, sql_error};
 use crate::store::error::{SqlError, SqlResult};
 
 /// Timeout for delivering a cancel request.
@@ -72,7 +72,7 @@ impl PostgresConnection {
                 Err(error) => errors.push(sql_error(&error)),
             }
         }
-        Err(combined(errors))
+        Err(combine_errors(errors))
     }
 
     /// Returns whether the server has the setting `transaction_timeout`.
@@ -92,7 +92,7 @@ impl PostgresConnection {
         parameters: &[SqlParameter<'_>],
         prepare: bool,
     ) -> Result<Vec<Row>, Error> {
-        let prepared = self.prepared(statement, parameters, prepare).await?;
+        let prepared = self.prepare_cached(statement, parameters, prepare).await?;
         self.send(statement, parameters, prepared).await
     }
 
@@ -105,7 +105,7 @@ impl PostgresConnection {
     ) -> Result<Result<(), Error>, Error> {
         let mut plans = Vec::new();
         for (statement, parameters) in statements {
-            plans.push(self.prepared(statement, parameters, prepare).await?);
+            plans.push(self.prepare_cached(statement, parameters, prepare).await?);
         }
         // The driver queues a request when its future is first polled. A statement that cannot even be encoded fails at
         // that moment, and then COMMIT must not be queued.
@@ -125,7 +125,7 @@ impl PostgresConnection {
         Ok(if let Poll::Ready(result) = early { result } else { commit.await })
     }
 
-    async fn prepared(
+    async fn prepare_cached(
         &mut self,
         statement: &str,
         parameters: &[SqlParameter<'_>],
@@ -156,7 +156,7 @@ impl PostgresConnection {
     }
 
     /// Runs statements that have no parameters. Returns the first column of the last row, as text.
-    pub(super) async fn last_value(&self, statements: &str) -> Result<Option<String>, Error> {
+    pub(super) async fn query_last_value(&self, statements: &str) -> Result<Option<String>, Error> {
         let messages = self.client.simple_query(statements).await?;
         let row = messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(row),

@@ -6,9 +6,9 @@
 use tokio_postgres::Config;
 use tokio_postgres::config::Host;
 
-use super::describe;
+use super::describe_error;
 use super::tls::PostgresTls;
-use crate::ops::renewable::RenewableFile;
+use crate::ops::renewable_file::RenewableFile;
 use crate::wire::url::form_decode;
 
 /// The settings in a database URL.
@@ -46,9 +46,9 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
             _ => common.extend(["&", pair]),
         }
     }
-    let config = |url: String| url.parse::<Config>().map_err(|error| describe(&error));
+    let config = |url: String| url.parse::<Config>().map_err(|error| describe_error(&error));
     let all = config(format!("{login}{location}{common}{addresses}"))?;
-    let hosts = per_host(&all, &config(format!("{login}{database}{common}"))?)?;
+    let hosts = config_per_host(&all, &config(format!("{login}{database}{common}"))?)?;
     Ok(PostgresUrl {
         hosts,
         tls: PostgresTls::new(mode.as_deref(), roots.as_deref())?,
@@ -65,7 +65,7 @@ fn decode(value: &str) -> Result<String, &'static str> {
 }
 
 /// Returns a copy of `common` for each host in `all`.
-fn per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'static str> {
+fn config_per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'static str> {
     let (names, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
     let count = names.len().max(addresses.len());
     if count == 0 {

@@ -64,7 +64,7 @@ enum FailureKind {
 }
 
 impl FailureKind {
-    fn of(error: &str) -> Self {
+    fn from_error_message(error: &str) -> Self {
         let error = error.to_ascii_lowercase();
         let is_among = |parts: &[&str]| parts.iter().any(|part| error.contains(part));
         if is_among(&DEAD_TOKEN_ERRORS) {
@@ -100,7 +100,7 @@ pub(super) struct Gorush {
 }
 
 /// Why a push failed. The reasons contain no tokens and no alert text.
-pub(super) enum PushFault {
+pub(super) enum PushError {
     /// The server or the provider rejected the push for some or all phones.
     Failed(PhoneFailures),
     /// The server did not accept the request. Retrying is safe.
@@ -131,15 +131,15 @@ impl Gorush {
         let mut config = Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false);
         config = config.max_idle_connections(REQUESTS_MAX).max_idle_connections_per_host(REQUESTS_MAX);
         if server.starts_with("https://") {
-            config = config.tls_config(https::trusting_system());
+            config = config.tls_config(https::tls_config_with_system_roots());
         }
         Self { agent: config.build().into(), url: format!("{server}/api/push"), topic }
     }
 
     /// Sends a batch. `timeout` applies separately to connecting, sending and receiving.
-    pub(super) fn push(&self, batch: &PushBatch, timeout: Duration) -> Result<(), PushFault> {
+    pub(super) fn push(&self, batch: &PushBatch, timeout: Duration) -> Result<(), PushError> {
         let body = notification::encode(batch, self.topic.as_deref());
-        let body = body.map_err(|error| refused(batch, error.to_string()))?;
+        let body = body.map_err(|error| batch_rejected_error(batch, error.to_string()))?;
         let timeout = Some(timeout);
         // An overall timeout would need an extra thread for the DNS lookup.
         let request = self.agent.post(&self.url).config();
@@ -149,50 +149,52 @@ impl Gorush {
         let mut unsent = &body[..];
         let mut response = match request.send(SendBody::from_reader(&mut unsent)) {
             Ok(response) => response,
-            Err(error) if unsent.is_empty() => return Err(PushFault::Unanswered(error.to_string())),
-            Err(error) => return Err(PushFault::Unavailable(error.to_string())),
+            Err(error) if unsent.is_empty() => return Err(PushError::Unanswered(error.to_string())),
+            Err(error) => return Err(PushError::Unavailable(error.to_string())),
         };
         let status = response.status().as_u16();
         let reason = format!("the push server returned status {status}");
         match (status, response.body_mut().read_to_vec()) {
-            (200..300, Ok(mut body)) => interpret(batch, &mut body),
+            (200..300, Ok(mut body)) => check_response(batch, &mut body),
             // 504: a proxy has passed the request on and timed out.
             (200..300, Err(_)) | (504, _) => {
-                Err(PushFault::Unanswered(format!("{reason}, without saying whether the push was delivered")))
+                Err(PushError::Unanswered(format!("{reason}, without saying whether the push was delivered")))
             }
-            (400..500, _) if ![408, 429].contains(&status) => Err(refused(batch, reason)),
-            _ => Err(PushFault::Unavailable(reason)),
+            (400..500, _) if ![408, 429].contains(&status) => Err(batch_rejected_error(batch, reason)),
+            _ => Err(PushError::Unavailable(reason)),
         }
     }
 }
 
-fn refused(batch: &PushBatch, reason: String) -> PushFault {
-    PushFault::Failed(PhoneFailures { refused: batch.to.len(), reasons: vec![reason], ..PhoneFailures::default() })
+fn batch_rejected_error(batch: &PushBatch, reason: String) -> PushError {
+    PushError::Failed(PhoneFailures { refused: batch.to.len(), reasons: vec![reason], ..PhoneFailures::default() })
 }
 
 /// Finds the failures in a response with a 2xx status.
-fn interpret(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushFault> {
-    let foreign = |_| refused(batch, "the response is not from a Gorush push server; check --push-url".to_owned());
+fn check_response(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushError> {
+    let foreign =
+        |_| batch_rejected_error(batch, "the response is not from a Gorush push server; check --push-url".to_owned());
     let response: GorushResponse = simd_json::from_slice(body).map_err(foreign)?;
     if response.counts == Some(0) {
-        return Err(refused(
+        return Err(batch_rejected_error(
             batch,
             format!(
                 "the push server (Gorush) sent no notifications; enable the platform in its configuration ({}.enabled)",
-                batch.platform.word()
+                batch.platform.as_str()
             ),
         ));
     }
     let entries: Vec<_> = response.logs.iter().flatten().filter(|entry| entry.kind == "failed-push").collect();
-    if entries.is_empty() { Ok(()) } else { Err(PushFault::Failed(classify(&entries, &batch.to))) }
+    if entries.is_empty() { Ok(()) } else { Err(PushError::Failed(classify_failures(&entries, &batch.to))) }
 }
 
 /// Groups the phones by the kind of failure in their log entries. Gorush lists a token once for each of its own
 /// attempts.
-fn classify(entries: &[&GorushLogEntry], tokens: &[PushToken]) -> PhoneFailures {
+fn classify_failures(entries: &[&GorushLogEntry], tokens: &[PushToken]) -> PhoneFailures {
     let (mut failures, mut kinds, mut explained) = (PhoneFailures::default(), vec![None; tokens.len()], Vec::new());
     for entry in entries {
-        let (kind, candidates) = (FailureKind::of(&entry.error), candidates(&entry.token, tokens));
+        let (kind, candidates) =
+            (FailureKind::from_error_message(&entry.error), matching_token_indexes(&entry.token, tokens));
         if candidates.len() == 1 || kind < FailureKind::Permanent {
             // If the masked token fits several phones, all are retried. The collapse id makes a repeat harmless.
             candidates.into_iter().for_each(|index| kinds[index] = kinds[index].max(Some(kind)));
@@ -202,7 +204,7 @@ fn classify(entries: &[&GorushLogEntry], tokens: &[PushToken]) -> PhoneFailures 
         if !explained.contains(&kind) {
             explained.push(kind);
             let action = if kind < FailureKind::Permanent { "; retrying" } else { "" };
-            failures.reasons.push(format!("Gorush reports \"{:.300}\"{action}", redact(&entry.error, tokens)));
+            failures.reasons.push(format!("Gorush reports \"{:.300}\"{action}", redact_tokens(&entry.error, tokens)));
         }
     }
     for (token, kind) in tokens.iter().zip(kinds) {
@@ -219,7 +221,7 @@ fn classify(entries: &[&GorushLogEntry], tokens: &[PushToken]) -> PhoneFailures 
 }
 
 /// Removes the tokens from an error. A network error quotes the APNs URL, which ends in the token.
-fn redact(error: &str, tokens: &[PushToken]) -> String {
+fn redact_tokens(error: &str, tokens: &[PushToken]) -> String {
     let is_secret = |word: &str| tokens.iter().any(|to| word.contains(&to.token));
     let words: Vec<&str> = error.split(' ').map(|word| if is_secret(word) { "[token]" } else { word }).collect();
     words.join(" ").escape_debug().to_string()
@@ -227,7 +229,7 @@ fn redact(error: &str, tokens: &[PushToken]) -> String {
 
 /// Returns the indexes of the tokens that a logged one may stand for. By default Gorush replaces both ends of a token
 /// with `*`. If no token fits, any of them may be meant.
-fn candidates(logged: &str, tokens: &[PushToken]) -> Vec<usize> {
+fn matching_token_indexes(logged: &str, tokens: &[PushToken]) -> Vec<usize> {
     let fits = |index: &usize| {
         let token = &tokens[*index].token;
         logged.len() == token.len()
@@ -243,7 +245,7 @@ mod tests {
     use crate::store::accounts::rows::Platform;
 
     /// Returns the refused count and the tokens to retry and to delete.
-    fn classified(tokens: &[&str], logs: &[(&str, &str)]) -> (usize, String, String) {
+    fn classify_log_entries(tokens: &[&str], logs: &[(&str, &str)]) -> (usize, String, String) {
         let tokens: Vec<_> =
             tokens.iter().map(|token| PushToken { platform: Platform::Ios, token: (*token).into() }).collect();
         let entry = |(token, error): &(&str, &str)| GorushLogEntry {
@@ -252,7 +254,7 @@ mod tests {
             error: (*error).into(),
         };
         let entries: Vec<_> = logs.iter().map(entry).collect();
-        let failures = classify(&entries.iter().collect::<Vec<_>>(), &tokens);
+        let failures = classify_failures(&entries.iter().collect::<Vec<_>>(), &tokens);
         let names = |tokens: Vec<PushToken>| tokens.into_iter().map(|to| to.token).collect::<Vec<_>>().join(" ");
         (failures.refused, names(failures.retry), names(failures.dead))
     }
@@ -271,18 +273,25 @@ mod tests {
             "unexpected http response with status: 502\n<html>",
             "max capacity reached",
         ] {
-            assert_eq!(classified(&["a", "b"], &[("a", error)]), (0, "a".into(), String::new()), "{error}");
+            assert_eq!(classify_log_entries(&["a", "b"], &[("a", error)]), (0, "a".into(), String::new()), "{error}");
         }
         for error in ["MissingTopic", "InvalidProviderToken", "PayloadTooLarge", "SenderId mismatch", "BadTopic"] {
-            assert_eq!(classified(&["a", "b"], &[("a", error)]), (1, String::new(), String::new()), "{error}");
+            assert_eq!(
+                classify_log_entries(&["a", "b"], &[("a", error)]),
+                (1, String::new(), String::new()),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn a_final_error_outranks_a_temporary_one_and_an_ambiguous_token_is_never_deleted() {
         let logs = [("a", "Shutdown"), ("a", "Unregistered")];
-        assert_eq!(classified(&["a", "b"], &logs), (1, String::new(), "a".into()));
-        assert_eq!(classified(&["a", "b", "cc"], &[("*", "Unregistered")]), (1, String::new(), String::new()));
-        assert_eq!(classified(&["a", "b", "cc"], &[("*", "Shutdown")]), (0, "a b".into(), String::new()));
+        assert_eq!(classify_log_entries(&["a", "b"], &logs), (1, String::new(), "a".into()));
+        assert_eq!(
+            classify_log_entries(&["a", "b", "cc"], &[("*", "Unregistered")]),
+            (1, String::new(), String::new())
+        );
+        assert_eq!(classify_log_entries(&["a", "b", "cc"], &[("*", "Shutdown")]), (0, "a b".into(), String::new()));
     }
 }

@@ -42,11 +42,11 @@ impl PushHandle {
 
     /// Queues a push that belongs to no account. All such pushes count as one account's.
     pub fn send(&self, push: Push) {
-        self.send_for(UserId::NIL, &push);
+        self.send_for_account(UserId::NIL, &push);
     }
 
     /// Queues a push to phones of `user`.
-    pub(crate) fn send_for(&self, user: UserId, push: &Push) {
+    pub(crate) fn send_for_account(&self, user: UserId, push: &Push) {
         let id = Uuid::new_v4();
         for platform in [Platform::Ios, Platform::Android] {
             let mut tokens = push.to.iter().filter(|to| to.platform == platform).peekable();
@@ -56,7 +56,7 @@ impl PushHandle {
                 let batch = PushBatch { id, user, platform, to, content: push.content.clone() };
                 let mut inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner);
                 inbox.batches.push(user.0, batch, phones);
-                while let Some(evicted) = inbox.batches.evict_above(self.phones_max) {
+                while let Some(evicted) = inbox.batches.evict_if_over_limit(self.phones_max) {
                     inbox.dropped += evicted.to.len();
                 }
             }
@@ -74,7 +74,7 @@ pub(super) struct PushQueue {
 
 impl PushQueue {
     /// Returns the channel that becomes ready when a push arrives or the last handle is dropped.
-    pub(super) const fn wakes(&self) -> &Receiver<()> {
+    pub(super) const fn wake_receiver(&self) -> &Receiver<()> {
         &self.woken
     }
 

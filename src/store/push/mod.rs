@@ -27,6 +27,7 @@ use crate::store::accounts::ids::UserId;
 use crate::store::accounts::rows::{Platform, PushToken};
 use crate::store::error::StoreError;
 
+pub use crate::store::compat::push::*;
 pub use handle::PushHandle;
 
 /// Maximum concurrent requests to the push server. Further pushes wait in the queue.
@@ -127,12 +128,12 @@ impl Default for PushLimits {
 
 /// A handle for waiting until the push thread has ended.
 #[derive(Debug)]
-pub struct PushEnd {
+pub struct PushJoinHandle {
     ended: Receiver<()>,
     time: Duration,
 }
 
-impl PushEnd {
+impl PushJoinHandle {
     /// Waits for the thread to end, for at most `end_time`.
     pub fn wait(self) {
         // Nothing is sent: the thread drops the sender when it ends.
@@ -145,19 +146,23 @@ impl PushEnd {
 ///
 /// # Errors
 /// A thread cannot be started.
-pub fn start(server: &str, limits: PushLimits, metrics: Arc<CoreMetrics>) -> Result<(PushHandle, PushEnd), StoreError> {
-    start_with(server, None, None, limits, metrics)
+pub fn start(
+    server: &str,
+    limits: PushLimits,
+    metrics: Arc<CoreMetrics>,
+) -> Result<(PushHandle, PushJoinHandle), StoreError> {
+    start_with_options(server, None, None, limits, metrics)
 }
 
 /// Starts the push thread like [`start`]. `topic` is the APNs topic. `accounts` is used to recheck recipients and to
 /// remove dead push tokens.
-pub(crate) fn start_with(
+pub(crate) fn start_with_options(
     server: &str,
     topic: Option<String>,
     accounts: Option<AccountsHandle>,
     limits: PushLimits,
     metrics: Arc<CoreMetrics>,
-) -> Result<(PushHandle, PushEnd), StoreError> {
+) -> Result<(PushHandle, PushJoinHandle), StoreError> {
     let (handle, queue) = PushHandle::new(limits.phones_max);
     let senders = SenderPool::start(Gorush::new(server, topic), accounts, REQUESTS_MAX).map_err(StoreError::Thread)?;
     let worker = PushWorker::new(senders, queue, limits, metrics);
@@ -167,7 +172,7 @@ pub(crate) fn start_with(
         drop(running);
     };
     spawn("push", run).map_err(StoreError::Thread)?;
-    Ok((handle, PushEnd { ended, time: limits.end_time }))
+    Ok((handle, PushJoinHandle { ended, time: limits.end_time }))
 }
 
 #[cfg(test)]

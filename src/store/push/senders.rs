@@ -12,11 +12,11 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 
 use super::PushBatch;
-use super::gorush::{Gorush, PushFault};
+use super::gorush::{Gorush, PushError};
 use crate::engine::spawn;
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::ids::UserId;
-use crate::store::accounts::management::{Management, ManagementResult};
+use crate::store::accounts::management::{ManagementOperation, ManagementResult};
 
 /// One request to make. `state` comes back with the result.
 pub(super) struct PushAttempt<S> {
@@ -31,7 +31,7 @@ pub(super) struct AttemptResult<S> {
     /// The push, without the `signed_out` phones that lost access while it waited.
     pub(super) batch: PushBatch,
     pub(super) signed_out: usize,
-    pub(super) outcome: Result<(), PushFault>,
+    pub(super) outcome: Result<(), PushError>,
     pub(super) state: S,
 }
 
@@ -76,35 +76,36 @@ impl<S: Send + 'static> SenderPool<S> {
 
     fn add_thread(&mut self) -> io::Result<()> {
         let (client, attempts, results) = (Arc::clone(&self.client), self.attempts.1.clone(), self.results.0.clone());
-        spawn("push-sender", move || attempts.iter().all(|attempt| results.send(client.attempt(attempt)).is_ok()))?;
+        spawn("push-sender", move || attempts.iter().all(|attempt| results.send(client.run_attempt(attempt)).is_ok()))?;
         self.threads += 1;
         Ok(())
     }
 }
 
 impl PushClient {
-    fn attempt<S>(&self, PushAttempt { mut batch, is_stale, timeout, state }: PushAttempt<S>) -> AttemptResult<S> {
+    fn run_attempt<S>(&self, PushAttempt { mut batch, is_stale, timeout, state }: PushAttempt<S>) -> AttemptResult<S> {
         let phones = batch.to.len();
         let checked = if is_stale { self.remove_signed_out(&mut batch, timeout) } else { Ok(()) };
         let outcome =
             checked.and_then(|()| if batch.to.is_empty() { Ok(()) } else { self.server.push(&batch, timeout) });
-        if let Err(PushFault::Failed(failures)) = &outcome
+        if let Err(PushError::Failed(failures)) = &outcome
             && !failures.dead.is_empty()
         {
             // If this fails, the next push reports the same tokens again.
-            self.ask(Management::DropPushTokens(failures.dead.clone()), timeout);
+            self.run_account_operation(ManagementOperation::DropPushTokens(failures.dead.clone()), timeout);
         }
         AttemptResult { signed_out: phones - batch.to.len(), batch, outcome, state }
     }
 
     /// Removes the phones that have lost access while the push waited.
-    fn remove_signed_out(&self, batch: &mut PushBatch, timeout: Duration) -> Result<(), PushFault> {
+    fn remove_signed_out(&self, batch: &mut PushBatch, timeout: Duration) -> Result<(), PushError> {
         if self.accounts.is_none() || batch.user == UserId::NIL {
             return Ok(());
         }
-        let Some(ManagementResult::PushTokens(current)) = self.ask(Management::ListPushTokens(batch.user), timeout)
+        let Some(ManagementResult::PushTokens(current)) =
+            self.run_account_operation(ManagementOperation::ListPushTokens(batch.user), timeout)
         else {
-            return Err(PushFault::Unavailable("the account database is unavailable".to_owned()));
+            return Err(PushError::Unavailable("the account database is unavailable".to_owned()));
         };
         let current: BTreeSet<&str> = current.iter().map(|to| &*to.token).collect();
         batch.to.retain(|to| current.contains(&*to.token));
@@ -112,9 +113,9 @@ impl PushClient {
     }
 
     /// Runs an operation on the account database and waits for its result.
-    fn ask(&self, operation: Management, timeout: Duration) -> Option<ManagementResult> {
+    fn run_account_operation(&self, operation: ManagementOperation, timeout: Duration) -> Option<ManagementResult> {
         let (reply, result) = bounded(1);
-        let is_queued = self.accounts.as_ref()?.manage(operation, move |result| drop(reply.send(result)));
+        let is_queued = self.accounts.as_ref()?.submit_operation(operation, move |result| drop(reply.send(result)));
         if is_queued { result.recv_timeout(timeout).ok()? } else { None }
     }
 }

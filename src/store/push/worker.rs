@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Select;
 use tracing::warn;
 
-use super::gorush::PushFault;
+use super::gorush::PushError;
 use super::handle::PushQueue;
 use super::senders::{AttemptResult, PushAttempt, SenderPool};
 use super::{PushBatch, PushLimits};
 use crate::ops::metrics::{CoreMetrics, PushOutcome};
-use crate::store::accounts::fairness::{FairQueue, is_within_share};
+use crate::store::accounts::fairness::{FairQueue, is_within_fair_share};
 use crate::store::accounts::ids::UserId;
 
 /// In each period of this length, at most [`LOGGED_MAX`] failure reasons are logged, each of them once.
@@ -72,8 +72,8 @@ struct RequestCounts {
 
 impl RequestCounts {
     /// Returns whether the account may start a request, if `limit` requests may be in flight.
-    fn admits(&self, user: UserId, limit: usize) -> bool {
-        is_within_share(self.by_account.get(&user).copied().unwrap_or(0), limit.saturating_sub(self.total))
+    fn can_start_request(&self, user: UserId, limit: usize) -> bool {
+        is_within_fair_share(self.by_account.get(&user).copied().unwrap_or(0), limit.saturating_sub(self.total))
     }
 
     fn add(&mut self, user: UserId) {
@@ -90,9 +90,9 @@ impl RequestCounts {
 }
 
 impl RequestsInFlight {
-    fn admits(&self, batch: &PushBatch, limit: usize) -> bool {
-        self.all.admits(batch.user, limit)
-            && (batch.is_alert() || self.silent.admits(batch.user, limit.div_ceil(SILENT_SHARE)))
+    fn can_start_request(&self, batch: &PushBatch, limit: usize) -> bool {
+        self.all.can_start_request(batch.user, limit)
+            && (batch.is_alert() || self.silent.can_start_request(batch.user, limit.div_ceil(SILENT_SHARE)))
     }
 
     fn add(&mut self, batch: &PushBatch) {
@@ -127,43 +127,44 @@ impl PushWorker {
     /// Runs until all handles are dropped.
     pub(super) fn run(mut self) {
         let mut wake_at = Instant::now();
-        while let Some(next) = self.turn(wake_at) {
+        while let Some(next) = self.run_iteration(wake_at) {
             wake_at = next;
         }
-        self.end();
+        self.shut_down();
     }
 
     /// Waits for a new push, a finished request or `wake_at`, and then starts every request that it may. Returns when
     /// the next retry is due, or `None` once all handles are dropped.
-    pub(super) fn turn(&mut self, wake_at: Instant) -> Option<Instant> {
+    pub(super) fn run_iteration(&mut self, wake_at: Instant) -> Option<Instant> {
         let mut sources = Select::new();
-        sources.recv(self.queue.wakes());
+        sources.recv(self.queue.wake_receiver());
         sources.recv(self.senders.results());
         let _ready_or_timed_out = sources.ready_deadline(wake_at);
         let mut inbox = self.queue.take()?;
         while let Ok(result) = self.senders.results().try_recv() {
-            self.finish(result);
+            self.finish_attempt(result);
         }
         let now = Instant::now();
         while let Some(batch) = inbox.batches.pop() {
             let pause = self.limits.pause_min;
             self.enqueue(batch, RetryState { since: now, at: now, pause, was_unanswered: false, is_last: false });
         }
-        while let Some((evicted, _)) = self.waiting.evict_preferring(self.limits.phones_max, |push| !push.0.is_alert())
+        while let Some((evicted, _)) =
+            self.waiting.evict_expendable_first(self.limits.phones_max, |push| !push.0.is_alert())
         {
             inbox.dropped += evicted.to.len();
         }
         if inbox.dropped > 0 {
-            self.count(PushOutcome::Dropped, inbox.dropped);
-            self.log(
+            self.count_outcome(PushOutcome::Dropped, inbox.dropped);
+            self.log_failure(
                 "the push notification queue is full, so the busiest account's oldest pushes were dropped".to_owned(),
             );
         }
         while let Some((batch, retry)) = self.pop_next(|retry| retry.at <= now) {
             if now - retry.since > self.limits.tried_for {
-                self.count(PushOutcome::GivenUp, batch.to.len());
+                self.count_outcome(PushOutcome::GivenUp, batch.to.len());
             } else {
-                self.start(batch, retry, self.limits.patience);
+                self.start_attempt(batch, retry, self.limits.patience);
             }
         }
         self.metrics.push_queue.set((self.waiting.weight() + self.in_flight.phones) as u64);
@@ -183,30 +184,31 @@ impl PushWorker {
         if in_flight.all.total >= limit {
             return None;
         }
-        let is_ready = |(batch, retry): &(PushBatch, RetryState)| is_due(retry) && in_flight.admits(batch, limit);
+        let is_ready =
+            |(batch, retry): &(PushBatch, RetryState)| is_due(retry) && in_flight.can_start_request(batch, limit);
         self.waiting.pop_ready(|push| push.0.is_alert() && is_ready(push)).or_else(|| self.waiting.pop_ready(is_ready))
     }
 
-    fn start(&mut self, batch: PushBatch, retry: RetryState, timeout: Duration) {
+    fn start_attempt(&mut self, batch: PushBatch, retry: RetryState, timeout: Duration) {
         self.in_flight.add(&batch);
         let is_stale = retry.since.elapsed() > RECHECK_RECIPIENTS_AFTER;
         let attempt = PushAttempt { batch, is_stale, timeout, state: retry };
         if let Err(error) = self.senders.submit(attempt, self.in_flight.all.total) {
-            self.log(format!("cannot start another thread, so pushes may be delayed: {error}"));
+            self.log_failure(format!("cannot start another thread, so pushes may be delayed: {error}"));
         }
     }
 
     /// Counts the phones that a request has settled, and schedules a retry for the others.
-    fn finish(&mut self, result: AttemptResult<RetryState>) {
+    fn finish_attempt(&mut self, result: AttemptResult<RetryState>) {
         let AttemptResult { mut batch, signed_out, outcome, state: mut retry } = result;
         self.in_flight.remove(&batch, batch.to.len() + signed_out);
-        self.count(PushOutcome::Dropped, signed_out);
+        self.count_outcome(PushOutcome::Dropped, signed_out);
         match outcome {
-            Ok(()) => return self.count(PushOutcome::Sent, batch.to.len()),
-            Err(PushFault::Failed(failures)) => {
-                failures.reasons.into_iter().for_each(|reason| self.log(reason));
-                self.count(PushOutcome::Sent, batch.to.len() - failures.refused - failures.retry.len());
-                self.count(PushOutcome::Refused, failures.refused);
+            Ok(()) => return self.count_outcome(PushOutcome::Sent, batch.to.len()),
+            Err(PushError::Failed(failures)) => {
+                failures.reasons.into_iter().for_each(|reason| self.log_failure(reason));
+                self.count_outcome(PushOutcome::Sent, batch.to.len() - failures.refused - failures.retry.len());
+                self.count_outcome(PushOutcome::Refused, failures.refused);
                 batch.to = failures.retry;
                 if batch.to.is_empty() {
                     return;
@@ -215,24 +217,24 @@ impl PushWorker {
                     retry.pause = retry.pause.max(self.limits.pause_min * QUOTA_PAUSE_FACTOR);
                 }
             }
-            Err(PushFault::Unanswered(reason)) => {
-                self.log(format!("{reason}; a push that gets no response is retried once"));
+            Err(PushError::Unanswered(reason)) => {
+                self.log_failure(format!("{reason}; a push that gets no response is retried once"));
                 if std::mem::replace(&mut retry.was_unanswered, true) {
-                    return self.count(PushOutcome::GivenUp, batch.to.len());
+                    return self.count_outcome(PushOutcome::GivenUp, batch.to.len());
                 }
             }
-            Err(PushFault::Unavailable(reason)) => self.log(format!("{reason}; retrying")),
+            Err(PushError::Unavailable(reason)) => self.log_failure(format!("{reason}; retrying")),
         }
         retry.at = Instant::now() + retry.pause;
         retry.pause = (retry.pause * 2).min(self.limits.pause_max);
         self.enqueue(batch, retry);
     }
 
-    fn count(&self, outcome: PushOutcome, phones: usize) {
+    fn count_outcome(&self, outcome: PushOutcome, phones: usize) {
         self.metrics.pushes.add(outcome, phones as u64);
     }
 
-    fn log(&mut self, reason: String) {
+    fn log_failure(&mut self, reason: String) {
         if self.log_until <= Instant::now() {
             self.log_until = Instant::now() + LOG_PERIOD;
             self.logged.clear();
@@ -244,17 +246,17 @@ impl PushWorker {
     }
 
     /// Tries every unfinished push once more, until the shutdown timeout. The sender threads end with their requests.
-    fn end(mut self) {
+    fn shut_down(mut self) {
         let until = Instant::now() + self.limits.end_time;
         while let Some(left) = until.checked_duration_since(Instant::now()) {
             while let Some((batch, retry)) = self.pop_next(|retry| !retry.is_last) {
-                self.start(batch, RetryState { is_last: true, ..retry }, left);
+                self.start_attempt(batch, RetryState { is_last: true, ..retry }, left);
             }
             if self.in_flight.all.total == 0 {
                 break;
             }
             let Ok(result) = self.senders.results().recv_deadline(until) else { break };
-            self.finish(result);
+            self.finish_attempt(result);
         }
         let lost = self.waiting.weight() + self.in_flight.phones;
         if lost > 0 {

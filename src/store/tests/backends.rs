@@ -10,41 +10,41 @@ use crate::store::leased::tests::{PostgresBackend, ScratchStore};
 
 /// A backend whose contents can be loaded, through the methods that the server calls at startup.
 trait LoadableBackend: StoreBackend {
-    fn load_sessions(&mut self, sequence_block: u64) -> Recovered;
+    fn load_sessions(&mut self, sequence_block: u64) -> RecoveredSessions;
     fn load_pending(&mut self) -> Vec<PendingRow>;
-    fn load_state(&mut self, recent_max: usize) -> RecoveredState;
+    fn load_recovered_state(&mut self, recent_max: usize) -> RecoveredState;
 }
 
 macro_rules! loadable {
     ($($backend:ty),+) => {$(
         impl LoadableBackend for $backend {
-            fn load_sessions(&mut self, sequence_block: u64) -> Recovered {
+            fn load_sessions(&mut self, sequence_block: u64) -> RecoveredSessions {
                 self.recover(sequence_block).unwrap()
             }
 
             fn load_pending(&mut self) -> Vec<PendingRow> {
                 let mut rows = Vec::new();
-                self.each_pending(&mut |row| rows.push(row)).unwrap();
+                self.for_each_pending(&mut |row| rows.push(row)).unwrap();
                 rows
             }
 
-            fn load_state(&mut self, recent_max: usize) -> RecoveredState {
-                self.state(recent_max).unwrap()
+            fn load_recovered_state(&mut self, recent_max: usize) -> RecoveredState {
+                self.load_state(recent_max).unwrap()
             }
         }
     )+};
 }
 
-loadable!(FileBackend, PostgresBackend);
+loadable!(SqliteBackend, PostgresBackend);
 
 /// A temporary store that can be opened repeatedly, as by successive processes.
 trait TestStore {
     fn open(&self, dead_letters_max: u64) -> impl LoadableBackend + Send + 'static;
 }
 
-impl TestStore for Scratch {
+impl TestStore for ScratchDirectory {
     fn open(&self, dead_letters_max: u64) -> impl LoadableBackend + Send + 'static {
-        FileBackend::open(DataDirectory::create_and_lock(self.path(), LOCK).unwrap(), dead_letters_max).unwrap()
+        SqliteBackend::open(DataDirectory::create_and_lock(self.path(), LOCK).unwrap(), dead_letters_max).unwrap()
     }
 }
 
@@ -59,7 +59,7 @@ macro_rules! on_both_databases {
         mod on_sqlite {
             $(#[test]
             fn $name() {
-                super::$name(&super::Scratch::new());
+                super::$name(&super::ScratchDirectory::new());
             })+
         }
         mod on_postgres {
@@ -84,13 +84,13 @@ on_both_databases! {
     names_and_ids_are_stored_byte_for_byte
 }
 
-fn ask(store: &mut impl LoadableBackend, question: Question) -> Found {
+fn run_query(store: &mut impl LoadableBackend, question: DeliveryQuery) -> QueryResult {
     store.query(&StoreQuery::Released(question)).unwrap()
 }
 
-fn events(store: &mut impl LoadableBackend, session: u64) -> Vec<EventRow> {
-    match ask(store, Question::Events { session, sequences: 0..1 << 40, bytes_max: 1 << 20 }) {
-        Found::Events { rows, more: false } => rows,
+fn stored_events(store: &mut impl LoadableBackend, session: u64) -> Vec<EventRow> {
+    match run_query(store, DeliveryQuery::Events { session, sequences: 0..1 << 40, bytes_max: 1 << 20 }) {
+        QueryResult::Events { rows, more: false } => rows,
         other => panic!("{other:?}"),
     }
 }
@@ -99,27 +99,27 @@ fn committed_rows_survive_a_restart(place: &impl TestStore) {
     let mut store = place.open(DEAD_LETTERS_MAX);
     let recovered = store.load_sessions(100);
     assert!(recovered.sessions.is_empty() && recovered.subscriptions.is_empty());
-    let running = RunningStore::on(store);
-    let (first, second) = (session(3), SessionRow { replayable_since: Some(5), ..session(u64::MAX) });
+    let running = RunningStore::with_backend(store);
+    let (first, second) = (session_row(3), SessionRow { replayable_since: Some(5), ..session_row(u64::MAX) });
     let policy =
         PolicyRow { max_attempts: 7, backoff_ms: 1, backoff_multiplier: 1.5, max_backoff_ms: 2, ack_timeout_ms: 10 };
-    let (third, fourth) = (pending(3, 1), PendingRow { policy: Some(policy), ..pending(3, 2) });
+    let (third, fourth) = (pending_row(3, 1), PendingRow { policy: Some(policy), ..pending_row(3, 2) });
     let edits = vec![
         Edit::SaveSession(SessionRow { tenant: Some("t".to_owned()), ..first.clone() }),
         Edit::SaveSession(first.clone()),
         Edit::SaveSession(second.clone()),
-        Edit::SaveSubscription(subscription(3, 1)),
-        Edit::SaveSubscription(subscription(3, 2)),
+        Edit::SaveSubscription(subscription_row(3, 1)),
+        Edit::SaveSubscription(subscription_row(3, 2)),
         Edit::Track(fourth.clone()),
         Edit::Track(third.clone()),
-        Edit::Track(PendingRow { subscription: 2, ..pending(3, 1) }),
+        Edit::Track(PendingRow { subscription: 2, ..pending_row(3, 1) }),
     ];
-    assert_eq!(running.commit(1, edits, Vec::new()), committed(1));
+    assert_eq!(running.commit(1, edits, Vec::new()), committed_response(1));
     let attempt = Edit::Attempt { session: 3, sequence: 1, subscription: 1, attempts: 2, at_ms: 5 };
     let reach = Edit::Reach { session: 3, subscription: 1, sequence: 2 };
     let drop = Edit::DropSubscription { session: 3, subscription: 2 };
-    assert_eq!(running.commit(2, vec![reach, drop], vec![attempt]), committed(2));
-    running.end();
+    assert_eq!(running.commit(2, vec![reach, drop], vec![attempt]), committed_response(2));
+    running.stop();
 
     for restart in 0..2 {
         let mut store = place.open(DEAD_LETTERS_MAX);
@@ -130,41 +130,47 @@ fn committed_rows_survive_a_restart(place: &impl TestStore) {
             [goes_on(&second), goes_on(&first)],
             "sessions should be ordered by incarnation as a signed number"
         );
-        assert_eq!(recovered.subscriptions, [SubscriptionRow { last_sequence: 2, ..subscription(3, 1) }]);
+        assert_eq!(recovered.subscriptions, [SubscriptionRow { last_sequence: 2, ..subscription_row(3, 1) }]);
         let third = PendingRow { attempts: 2, last_attempt_at_ms: Some(5), ..third.clone() };
         assert_eq!(store.load_pending(), [third, fourth.clone()]);
     }
 }
 
 fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
-    let running = RunningStore::on(place.open(DEAD_LETTERS_MAX));
+    let running = RunningStore::with_backend(place.open(DEAD_LETTERS_MAX));
     let named = |sequence, id: &str| EventRow {
         event_id: id.to_owned(),
         replayable: true,
-        ..event(7, sequence, b"0123456789")
+        ..event_row(7, sequence, b"0123456789")
     };
     let events = [named(5, "b"), named(6, "a"), named(9, "b"), EventRow { session: 8, ..named(1, "b") }];
     let letters = [("1", None), ("2", Some("t")), ("3", None), ("4", Some("t"))];
-    let letters = letters.map(|(id, tenant)| Edit::SaveDeadLetter(dead_letter(id, tenant, b"0123456789")));
+    let letters = letters.map(|(id, tenant)| Edit::SaveDeadLetter(dead_letter_row(id, tenant, b"0123456789")));
     running.handle.commit(CORE, 1, events.clone().map(Edit::SaveEvent).into(), letters.into());
-    running.handle.ask(CORE, 5, Question::SequenceOf { session: 7, event_id: "b".to_owned() });
+    running.handle.send_query(CORE, 5, DeliveryQuery::SequenceOf { session: 7, event_id: "b".to_owned() });
     let answers: Vec<_> = running.answers.iter().take(2).map(|(_, answer)| answer).collect();
-    assert_eq!(answers, [committed(1), StoreAnswer::Answered { token: 5, found: Some(Found::Sequence(Some(5))) }]);
+    assert_eq!(
+        answers,
+        [committed_response(1), StoreResponse::Answered { token: 5, found: Some(QueryResult::Sequence(Some(5))) }]
+    );
 
-    let page = |sequences, bytes_max| running.find(Question::Events { session: 7, sequences, bytes_max });
-    assert_eq!(page(0..100, 22), Found::Events { rows: events[..2].to_vec(), more: true });
-    assert_eq!(page(6..9, 0), Found::Events { rows: events[1..2].to_vec(), more: false });
-    assert_eq!(page(7..9, 0), Found::Events { rows: Vec::new(), more: false });
-    assert_eq!(running.find(Question::SequenceOf { session: 7, event_id: "c".to_owned() }), Found::Sequence(None));
+    let page = |sequences, bytes_max| running.query(DeliveryQuery::Events { session: 7, sequences, bytes_max });
+    assert_eq!(page(0..100, 22), QueryResult::Events { rows: events[..2].to_vec(), more: true });
+    assert_eq!(page(6..9, 0), QueryResult::Events { rows: events[1..2].to_vec(), more: false });
+    assert_eq!(page(7..9, 0), QueryResult::Events { rows: Vec::new(), more: false });
+    assert_eq!(
+        running.query(DeliveryQuery::SequenceOf { session: 7, event_id: "c".to_owned() }),
+        QueryResult::Sequence(None)
+    );
 
     let found = |question| {
-        let (ids, more) = ids(running.find(question));
+        let (ids, more) = dead_letter_ids(running.query(question));
         (ids.concat(), more)
     };
-    assert_eq!(found(dead_letters(None, 3, 999)), ("123".to_owned(), true));
-    assert_eq!(found(dead_letters(Some("3"), 3, 999)), ("4".to_owned(), false));
-    assert_eq!(found(dead_letters(Some("1"), 3, 20)), ("2".to_owned(), true));
-    let of_tenant = |after: &str| Question::DeadLetters {
+    assert_eq!(found(dead_letters_query(None, 3, 999)), ("123".to_owned(), true));
+    assert_eq!(found(dead_letters_query(Some("3"), 3, 999)), ("4".to_owned(), false));
+    assert_eq!(found(dead_letters_query(Some("1"), 3, 20)), ("2".to_owned(), true));
+    let of_tenant = |after: &str| DeliveryQuery::DeadLetters {
         tenant: Some("t".to_owned()),
         after: Some(after.to_owned()),
         limit: 1,
@@ -172,44 +178,45 @@ fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
     };
     assert_eq!(found(of_tenant("")), ("2".to_owned(), true));
     assert_eq!(found(of_tenant("2")), ("4".to_owned(), false));
-    assert_eq!(found(Question::DeadLetter("3".to_owned())), ("3".to_owned(), false));
-    assert_eq!(running.commit(2, vec![Edit::DropDeadLetter("3".to_owned())], Vec::new()), committed(2));
-    assert_eq!(found(Question::DeadLetter("3".to_owned())), (String::new(), false));
+    assert_eq!(found(DeliveryQuery::DeadLetter("3".to_owned())), ("3".to_owned(), false));
+    assert_eq!(running.commit(2, vec![Edit::DropDeadLetter("3".to_owned())], Vec::new()), committed_response(2));
+    assert_eq!(found(DeliveryQuery::DeadLetter("3".to_owned())), (String::new(), false));
     assert_eq!(running.handle.dead_letters(), 3);
-    running.end();
+    running.stop();
 }
 
 fn an_event_stays_while_a_delivery_of_it_is_pending(place: &impl TestStore) {
-    let running = RunningStore::on(place.open(DEAD_LETTERS_MAX));
-    let mut edits: Vec<_> = (1..=4).map(|n| Edit::SaveEvent(event(7, n, b"{}"))).collect();
-    edits.extend([Edit::Track(pending(7, 2)), Edit::DropEvents { session: 7, sequences: 1..4 }]);
-    assert_eq!(running.commit(1, edits, Vec::new()), committed(1));
-    let Found::Events { rows, .. } = running.find(Question::Events { session: 7, sequences: 0..9, bytes_max: 999 })
+    let running = RunningStore::with_backend(place.open(DEAD_LETTERS_MAX));
+    let mut edits: Vec<_> = (1..=4).map(|n| Edit::SaveEvent(event_row(7, n, b"{}"))).collect();
+    edits.extend([Edit::Track(pending_row(7, 2)), Edit::DropEvents { session: 7, sequences: 1..4 }]);
+    assert_eq!(running.commit(1, edits, Vec::new()), committed_response(1));
+    let QueryResult::Events { rows, .. } =
+        running.query(DeliveryQuery::Events { session: 7, sequences: 0..9, bytes_max: 999 })
     else {
         panic!("expected events");
     };
     assert_eq!(rows.iter().map(|row| row.sequence).collect::<Vec<_>>(), [2, 4]);
-    running.end();
+    running.stop();
 }
 
 fn the_oldest_dead_letters_are_evicted_above_the_limit(place: &impl TestStore) {
     let mut database = place.open(2);
-    let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter(id, None, b"{}")));
+    let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter_row(id, None, b"{}")));
     database.write(letters.iter(), &[]).unwrap();
-    assert_eq!(database.dead_letters(), DeadLetterCount { held: 2, evictions: 2, acknowledged: 0 });
-    assert_eq!(ids(ask(&mut database, dead_letters(None, 9, 99))).0, ["3", "4"]);
+    assert_eq!(database.dead_letter_count(), DeadLetterCount { held: 2, evictions: 2, acknowledged: 0 });
+    assert_eq!(dead_letter_ids(run_query(&mut database, dead_letters_query(None, 9, 99))).0, ["3", "4"]);
 }
 
 fn the_session_with_the_most_dead_letters_loses_its_oldest(place: &impl TestStore) {
     let mut database = place.open(4);
     let letter = |id, session: &str, tenant| {
-        Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter(id, tenant, b"{}") })
+        Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter_row(id, tenant, b"{}") })
     };
-    let held = |database: &mut _| ids(ask(database, dead_letters(None, 9, 999))).0;
+    let held = |database: &mut _| dead_letter_ids(run_query(database, dead_letters_query(None, 9, 999))).0;
     database.write([letter("1", "careful", None), letter("2", "forgotten", Some("other"))].iter(), &[]).unwrap();
     database.write(["3", "4", "5", "6"].map(|id| letter(id, "forgotten", None)).iter(), &[]).unwrap();
     assert_eq!(held(&mut database), ["1", "2", "5", "6"]);
-    assert_eq!(database.last_evicted(), "forgotten");
+    assert_eq!(database.last_evicted_session(), "forgotten");
     database.write([Edit::DropDeadLetter("5".to_owned())].iter(), &[]).unwrap();
     database.write(["7", "8"].map(|id| letter(id, "careful", None)).iter(), &[]).unwrap();
     assert_eq!(held(&mut database), ["2", "6", "7", "8"]);
@@ -219,21 +226,21 @@ fn a_session_filter_pages_through_one_tenant_or_all(place: &impl TestStore) {
     let mut database = place.open(9);
     let letters = [("1", "w", Some("b")), ("2", "x", None), ("3", "w", None), ("4", "w", Some("b"))];
     let edits = letters.map(|(id, session, tenant)| {
-        Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter(id, tenant, b"{}") })
+        Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter_row(id, tenant, b"{}") })
     });
     database.write(edits.iter(), &[]).unwrap();
     let wanted = |tenant: Option<&str>, after: &str| {
         let (session, tenant, after) = ("w".to_owned(), tenant.map(str::to_owned), after.to_owned());
-        SessionLetters { session, tenant, after, limit: 2, bytes_max: 999 }
+        SessionDeadLetterQuery { session, tenant, after, limit: 2, bytes_max: 999 }
     };
     let mut page = |tenant, after| {
-        let (ids, more) = ids(database.query(&StoreQuery::SessionLetters(wanted(tenant, after))).unwrap());
+        let (ids, more) = dead_letter_ids(database.query(&StoreQuery::SessionLetters(wanted(tenant, after))).unwrap());
         (ids.concat(), more)
     };
     assert_eq!(page(None, ""), ("13".to_owned(), true));
     assert_eq!(page(None, "1"), ("34".to_owned(), false));
     assert_eq!(page(Some("b"), ""), ("14".to_owned(), false));
-    assert_eq!(database.query(&StoreQuery::SessionLetterCount(wanted(None, ""))).unwrap(), Found::Count(3));
+    assert_eq!(database.query(&StoreQuery::SessionLetterCount(wanted(None, ""))).unwrap(), QueryResult::Count(3));
 }
 
 fn recent_events_are_deleted_after_their_window(place: &impl TestStore) {
@@ -244,7 +251,7 @@ fn recent_events_are_deleted_after_their_window(place: &impl TestStore) {
         database.write(iter::empty(), &[DeliveryEdit::SaveRecentEvents(row)]).unwrap();
     }
     let mut loaded = |most| {
-        let rows = database.load_state(most).recent;
+        let rows = database.load_recovered_state(most).recent;
         rows.iter().flat_map(RecentEventsRow::events).collect::<Vec<_>>()
     };
     assert_eq!(loaded(usize::MAX).len(), 11);
@@ -254,32 +261,35 @@ fn recent_events_are_deleted_after_their_window(place: &impl TestStore) {
 fn cleanup_deletes_the_events_of_ended_sessions_even_after_a_restart(place: &impl TestStore) {
     let mut store = place.open(9);
     let rows = |id, count| {
-        (1..=count).map(move |n| Edit::SaveEvent(event(id, n, b"{}"))).chain([Edit::SaveSession(session(id))])
+        (1..=count).map(move |n| Edit::SaveEvent(event_row(id, n, b"{}"))).chain([Edit::SaveSession(session_row(id))])
     };
     let edits: Vec<_> = rows(1, 2500).chain(rows(2, 3)).chain(rows(u64::MAX, 3)).collect();
     store.write(edits.iter().chain(&[Edit::EndSession(1)]), &[]).unwrap();
     while store.clean_up().unwrap() {}
-    assert_eq!([1, 2, u64::MAX].map(|id| events(&mut store, id).len()), [0, 3, 3]);
+    assert_eq!([1, 2, u64::MAX].map(|id| stored_events(&mut store, id).len()), [0, 3, 3]);
     store.write([Edit::EndSession(u64::MAX)].iter(), &[]).unwrap();
     drop(store);
     let mut store = place.open(9);
     while store.clean_up().unwrap() {}
-    assert_eq!([1, 2, u64::MAX].map(|id| events(&mut store, id).len()), [0, 3, 0]);
+    assert_eq!([1, 2, u64::MAX].map(|id| stored_events(&mut store, id).len()), [0, 3, 0]);
 }
 
 fn names_and_ids_are_stored_byte_for_byte(place: &impl TestStore) {
     let text = "a\0b'; DROP TABLE event; -- \\x00 \u{1f980}";
-    let stored = EventRow { event_id: text.to_owned(), replayable: true, ..event(7, 1, text.as_bytes()) };
-    let subscribed = SubscriptionRow { source: text.to_owned(), ..subscription(7, 1) };
-    let edits =
-        [Edit::SaveSession(session(7)), Edit::SaveSubscription(subscribed.clone()), Edit::SaveEvent(stored.clone())];
+    let stored = EventRow { event_id: text.to_owned(), replayable: true, ..event_row(7, 1, text.as_bytes()) };
+    let subscribed = SubscriptionRow { source: text.to_owned(), ..subscription_row(7, 1) };
+    let edits = [
+        Edit::SaveSession(session_row(7)),
+        Edit::SaveSubscription(subscribed.clone()),
+        Edit::SaveEvent(stored.clone()),
+    ];
     let mut store = place.open(9);
     store.write(edits.iter(), &[]).unwrap();
-    assert_eq!(events(&mut store, 7), [stored]);
+    assert_eq!(stored_events(&mut store, 7), [stored]);
     assert_eq!(store.load_sessions(0).subscriptions, [subscribed]);
     assert_eq!(
-        ask(&mut store, Question::SequenceOf { session: 7, event_id: text.to_owned() }),
-        Found::Sequence(Some(1))
+        run_query(&mut store, DeliveryQuery::SequenceOf { session: 7, event_id: text.to_owned() }),
+        QueryResult::Sequence(Some(1))
     );
 }
 
@@ -305,26 +315,27 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
             0..=2 => Some(Edit::SaveSession(SessionRow {
                 replayable_since: tenant.map(|_| value),
                 heartbeat_ms: value,
-                ..session(id)
+                ..session_row(id)
             })),
             3 => Some(Edit::SaveSessionState(SessionStateRow {
                 session: id,
                 is_ready: attempt > 0,
                 dormant_since_ms: tenant.map(|_| value),
             })),
-            4 | 5 => {
-                Some(Edit::SaveSubscription(SubscriptionRow { last_sequence: sequence, ..subscription(id, number) }))
-            }
+            4 | 5 => Some(Edit::SaveSubscription(SubscriptionRow {
+                last_sequence: sequence,
+                ..subscription_row(id, number)
+            })),
             6 => Some(Edit::Reach { session: id, subscription: number, sequence: value }),
             7..=9 => Some(Edit::SaveEvent(EventRow {
                 replayable: attempt > 0,
-                ..event(id, sequence, &b"x".repeat(3 * value as usize))
+                ..event_row(id, sequence, &b"x".repeat(3 * value as usize))
             })),
             10..=13 => Some(Edit::Track(PendingRow {
                 subscription: number,
                 attempts: attempt,
                 policy: tenant.map(|_| policy),
-                ..pending(id, sequence)
+                ..pending_row(id, sequence)
             })),
             14 => Some(Edit::Attempt { session: id, sequence, subscription: number, attempts: attempt, at_ms: value }),
             15 | 16 => Some(Edit::Reject(RejectionRow {
@@ -348,7 +359,7 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
             })),
             22 | 23 => Some(Edit::SaveDeadLetter(DeadLetterRow {
                 event_id,
-                ..dead_letter(&letter, tenant, payload.as_bytes())
+                ..dead_letter_row(&letter, tenant, payload.as_bytes())
             })),
             24 => Some(Edit::DropDeadLetter(letter)),
             25 => Some(Edit::AcknowledgeDeadLetters {
@@ -389,44 +400,44 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
 
 /// Describes everything in a store, one sorted line per row.
 fn contents(store: &mut impl LoadableBackend) -> Vec<String> {
-    fn lines<T: std::fmt::Debug>(rows: Vec<T>) -> Vec<String> {
+    fn debug_lines<T: std::fmt::Debug>(rows: Vec<T>) -> Vec<String> {
         rows.iter().map(|row| format!("{row:?}")).collect()
     }
-    let pending = lines(store.load_pending());
-    let (recovered, state) = (store.load_sessions(0), store.load_state(usize::MAX));
-    let questions = [dead_letters(None, 99, usize::MAX), Question::DeadLetterCount("t".to_owned())];
+    let pending = debug_lines(store.load_pending());
+    let (recovered, state) = (store.load_sessions(0), store.load_recovered_state(usize::MAX));
+    let questions = [dead_letters_query(None, 99, usize::MAX), DeliveryQuery::DeadLetterCount("t".to_owned())];
     let mut all = [
         pending,
-        lines(recovered.sessions),
-        lines(recovered.subscriptions),
-        lines(state.sessions),
-        lines(state.ended),
-        lines(state.rejections),
-        lines(state.leases),
-        lines(state.suspects),
-        lines(state.recent),
-        lines(state.history),
-        lines(state.arrivals),
-        lines(SESSIONS.iter().flat_map(|id| events(store, *id)).collect()),
-        lines(questions.map(|question| ask(store, question)).into()),
-        vec![store.dead_letters().held.to_string()],
+        debug_lines(recovered.sessions),
+        debug_lines(recovered.subscriptions),
+        debug_lines(state.sessions),
+        debug_lines(state.ended),
+        debug_lines(state.rejections),
+        debug_lines(state.leases),
+        debug_lines(state.suspects),
+        debug_lines(state.recent),
+        debug_lines(state.history),
+        debug_lines(state.arrivals),
+        debug_lines(SESSIONS.iter().flat_map(|id| stored_events(store, *id)).collect()),
+        debug_lines(questions.map(|question| run_query(store, question)).into()),
+        vec![store.dead_letter_count().held.to_string()],
     ]
     .concat();
     all.sort();
     all
 }
 
-fn seeded(seed: u8) -> TestRng {
+fn seeded_rng(seed: u8) -> TestRng {
     TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32])
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
-    let file = Scratch::new();
+    let file = ScratchDirectory::new();
     let database = ScratchStore::new();
     let (mut sqlite, mut postgres) = (TestStore::open(&file, 99), database.open(99));
-    let mut random = seeded(1);
+    let mut random = seeded_rng(1);
     for commit in 0..150 {
         let (mut edits, mut delivery_edits) = random_commit(&mut random);
         if commit % 2 == 0 {
@@ -437,7 +448,7 @@ fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
         sqlite.write(edits.iter(), &delivery_edits).unwrap();
         postgres.write(edits.iter(), &delivery_edits).unwrap();
         assert_eq!(contents(&mut postgres), contents(&mut sqlite), "commit {commit}: {edits:?} {delivery_edits:?}");
-        assert_eq!(postgres.dead_letters(), sqlite.dead_letters());
+        assert_eq!(postgres.dead_letter_count(), sqlite.dead_letter_count());
     }
 }
 
@@ -445,9 +456,9 @@ fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
 #[ignore = "needs PostgreSQL"]
 fn a_copy_has_every_row_and_needs_an_empty_store() {
     for seed in 0..4 {
-        let file = Scratch::new();
+        let file = ScratchDirectory::new();
         let database = ScratchStore::new();
-        let (mut sqlite, mut random) = (TestStore::open(&file, 99), seeded(seed));
+        let (mut sqlite, mut random) = (TestStore::open(&file, 99), seeded_rng(seed));
         for time in 0..8 {
             let (edits, mut delivery_edits) = random_commit(&mut random);
             let mut recent = RecentEventsRow::new(time, 1000);

@@ -18,8 +18,8 @@ fn tracked_event_throughput_compared_with_bare_sqlite() {
         for settled in [false, true] {
             let mut ratios: Vec<f64> = Vec::new();
             for _ in 0..7 {
-                let ours = through_the_store(batch, batches, settled);
-                let bare = bare(batch, batches, settled);
+                let ours = measure_store_throughput(batch, batches, settled);
+                let bare = measure_bare_sqlite_throughput(batch, batches, settled);
                 println!("    {ours:.0}/s, bare {bare:.0}/s");
                 ratios.push(ours / bare);
             }
@@ -35,30 +35,30 @@ fn sequences(ticket: u64, batch: u64) -> impl Iterator<Item = u64> {
 }
 
 /// Returns the events per second when each commit is awaited. With `settled`, a second commit acknowledges each batch.
-fn through_the_store(batch: u64, batches: u64, settled: bool) -> f64 {
-    let scratch = Scratch::new();
+fn measure_store_throughput(batch: u64, batches: u64, settled: bool) -> f64 {
+    let scratch = ScratchDirectory::new();
     let running = RunningStore::start(scratch.open().0);
     let began = Instant::now();
     for ticket in 0..batches {
-        let saved = |n| [Edit::SaveEvent(event(7, n, POSTED.as_bytes())), Edit::Track(pending(7, n))];
+        let saved = |n| [Edit::SaveEvent(event_row(7, n, POSTED.as_bytes())), Edit::Track(pending_row(7, n))];
         let edits = sequences(ticket, batch).flat_map(saved).collect();
-        assert_eq!(running.commit(ticket, edits, Vec::new()), committed(ticket));
+        assert_eq!(running.commit(ticket, edits, Vec::new()), committed_response(ticket));
         if settled {
-            let acked = |n| [settle(7, n), Edit::DropEvents { session: 7, sequences: n..n + 1 }];
+            let acked = |n| [settle_delivery_edit(7, n), Edit::DropEvents { session: 7, sequences: n..n + 1 }];
             let edits = sequences(ticket, batch).flat_map(acked).collect();
-            assert_eq!(running.commit(ticket, edits, Vec::new()), committed(ticket));
+            assert_eq!(running.commit(ticket, edits, Vec::new()), committed_response(ticket));
         }
     }
     let time = began.elapsed();
-    running.end();
+    running.stop();
     (batch * batches) as f64 / time.as_secs_f64()
 }
 
 /// Returns the events per second when prepared statements write the rows directly.
-fn bare(batch: u64, batches: u64, settled: bool) -> f64 {
-    let scratch = Scratch::new();
+fn measure_bare_sqlite_throughput(batch: u64, batches: u64, settled: bool) -> f64 {
+    let scratch = ScratchDirectory::new();
     fs::create_dir(scratch.path()).unwrap();
-    let connection = schema::open(&scratch.database()).unwrap();
+    let connection = schema::open(&scratch.database_path()).unwrap();
     let prepare = |statement| connection.prepare(statement).unwrap();
     let mut save = prepare("INSERT INTO event VALUES (?1, ?2, ?3, ?4, ?5, ?6, 0, NULL, ?7)");
     let mut track = prepare(
@@ -94,21 +94,21 @@ fn bare(batch: u64, batches: u64, settled: bool) -> f64 {
 #[test]
 #[ignore = "a measurement"]
 fn startup_time_with_a_million_pending_deliveries() {
-    let scratch = Scratch::new();
+    let scratch = ScratchDirectory::new();
     fs::create_dir(scratch.path()).unwrap();
-    let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 2).unwrap();
+    let mut database = Database::new(schema::open(&scratch.database_path()).unwrap(), 2).unwrap();
     for batch in 0..1000 {
         let saved = |n| {
             let session = n % 100;
-            let event = EventRow { replayable: true, ..event(session, n, &POSTED.as_bytes()[..300]) };
-            [Edit::SaveEvent(event), Edit::Track(pending(session, n))]
+            let event = EventRow { replayable: true, ..event_row(session, n, &POSTED.as_bytes()[..300]) };
+            [Edit::SaveEvent(event), Edit::Track(pending_row(session, n))]
         };
         let edits = sequences(batch, 1000).flat_map(saved);
-        let edits: Vec<_> = edits.chain((0..100).map(|n| Edit::SaveSession(session(n)))).collect();
-        database.edit(edits.iter()).unwrap();
+        let edits: Vec<_> = edits.chain((0..100).map(|n| Edit::SaveSession(session_row(n)))).collect();
+        database.apply_edits(edits.iter()).unwrap();
     }
     drop(database);
-    println!("a file of {} MiB", fs::metadata(scratch.database()).unwrap().len() >> 20);
+    println!("a file of {} MiB", fs::metadata(scratch.database_path()).unwrap().len() >> 20);
     let began = Instant::now();
     let (store, recovered) = scratch.open();
     println!("opened in {:?}", began.elapsed());

@@ -12,19 +12,19 @@ use crate::engine::service::CoreId;
 use crate::store::database::Database;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::directory::DataDirectory;
-use crate::store::file::FileBackend;
 use crate::store::handle::{StoreHandle, StoreRequest};
-use crate::store::recovered::RecoveredState;
-use crate::store::rows::{Edit, PendingRow, StoreAnswer};
-use crate::store::{DEAD_LETTERS_MAX, Recovered, StoreError, schema};
+use crate::store::recovered_state::RecoveredState;
+use crate::store::rows::{Edit, PendingRow, StoreResponse};
+use crate::store::sqlite_backend::SqliteBackend;
+use crate::store::{DEAD_LETTERS_MAX, RecoveredSessions, StoreError, schema};
 
-type AnswerSink = Box<dyn FnMut(CoreId, StoreAnswer)>;
+type ResponseSink = Box<dyn FnMut(CoreId, StoreResponse)>;
 
 /// A store that works only when stepped, and that fails or crashes on request.
 pub(crate) struct SteppedStore {
-    worker: StoreWorker<FileBackend, AnswerSink>,
+    worker: StoreWorker<SqliteBackend, ResponseSink>,
     handle: StoreHandle,
-    answers: Receiver<(CoreId, StoreAnswer)>,
+    answers: Receiver<(CoreId, StoreResponse)>,
     edits: Vec<Edit>,
     lost: Vec<Edit>,
 }
@@ -32,13 +32,13 @@ pub(crate) struct SteppedStore {
 impl SteppedStore {
     pub(crate) fn new() -> Self {
         let database = Database::new(schema::open(Path::new(":memory:")).unwrap(), DEAD_LETTERS_MAX).unwrap();
-        Self::serving(FileBackend::new(database, DataDirectory::placeholder()))
+        Self::with_backend(SqliteBackend::new(database, DataDirectory::placeholder()))
     }
 
-    fn serving(backend: FileBackend) -> Self {
+    fn with_backend(backend: SqliteBackend) -> Self {
         let ((sender, queue), (answered, answers)) = (unbounded(), unbounded());
         let handle = StoreHandle::new(sender);
-        let answer: AnswerSink = Box::new(move |core, answer| answered.send((core, answer)).unwrap());
+        let answer: ResponseSink = Box::new(move |core, answer| answered.send((core, answer)).unwrap());
         let worker = StoreWorker::new(backend, queue, handle.health(), Arc::default(), answer);
         Self { worker, handle, answers, edits: Vec::new(), lost: Vec::new() }
     }
@@ -47,13 +47,13 @@ impl SteppedStore {
         self.handle.clone()
     }
 
-    /// Returns the edits received so far, even if their commit failed, except those in [`Self::lost`].
+    /// Returns the edits received so far, even if their commit failed, except those in [`Self::lost_edits`].
     pub(crate) fn edits(&self) -> &[Edit] {
         &self.edits
     }
 
     /// Returns the kept edits that were still unwritten at a crash.
-    pub(crate) fn lost(&self) -> &[Edit] {
+    pub(crate) fn lost_edits(&self) -> &[Edit] {
         &self.lost
     }
 
@@ -63,7 +63,7 @@ impl SteppedStore {
     }
 
     /// Processes up to `requests` queued requests, and returns the responses.
-    pub(crate) fn step(&mut self, requests: usize) -> Vec<(CoreId, StoreAnswer)> {
+    pub(crate) fn step(&mut self, requests: usize) -> Vec<(CoreId, StoreResponse)> {
         for request in self.worker.queue.clone().try_iter().take(requests) {
             if let StoreRequest::Commit { posted, kept, delivery_edits, .. } = &request {
                 self.edits.extend(posted.iter().chain(kept).cloned());
@@ -74,7 +74,7 @@ impl SteppedStore {
                     }
                 }
             }
-            self.worker.take(request);
+            self.worker.enqueue_request(request);
         }
         self.worker.commit();
         // A simulation does not wait for the pause between retries.
@@ -85,7 +85,7 @@ impl SteppedStore {
     }
 
     /// Makes all writes fail, or work again.
-    pub(crate) fn fail(&self, fails: bool) {
+    pub(crate) fn set_failing(&self, fails: bool) {
         self.connection().pragma_update(None, "query_only", fails).unwrap();
     }
 
@@ -94,30 +94,30 @@ impl SteppedStore {
     }
 
     /// Simulates a crash and a restart. Queued requests and unwritten edits are lost.
-    pub(crate) fn crash(self, sequence_block: u64) -> (Self, Recovered) {
-        self.fail(false);
+    pub(crate) fn crash(self, sequence_block: u64) -> (Self, RecoveredSessions) {
+        self.set_failing(false);
         let Self { worker: StoreWorker { backend, kept, .. }, mut edits, mut lost, .. } = self;
         edits.retain(|edit| !kept.contains(edit));
         lost.extend(kept);
         let backend = backend.reopen();
         let recovered = backend.recover(sequence_block).unwrap();
-        (Self { edits, lost, ..Self::serving(backend) }, recovered)
+        (Self { edits, lost, ..Self::with_backend(backend) }, recovered)
     }
 
-    pub(crate) fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
-        self.worker.backend.each_pending(take)
+    pub(crate) fn for_each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
+        self.worker.backend.for_each_pending(take)
     }
 
-    pub(crate) fn state(&self) -> RecoveredState {
-        self.worker.backend.state(usize::MAX).unwrap()
+    pub(crate) fn load_state(&self) -> RecoveredState {
+        self.worker.backend.load_state(usize::MAX).unwrap()
     }
 
     /// Returns the first column of a query's rows.
-    pub(crate) fn texts(&self, query: &str) -> BTreeSet<String> {
+    pub(crate) fn query_strings(&self, query: &str) -> BTreeSet<String> {
         self.connection().prepare(query).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     }
 
-    pub(crate) fn rows(&self, table: &str) -> i64 {
+    pub(crate) fn count_rows(&self, table: &str) -> i64 {
         self.connection().query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
     }
 }

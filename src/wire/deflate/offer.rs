@@ -22,14 +22,17 @@ pub(crate) struct DeflateOffer {
 impl CompressionOffer {
     pub(crate) const NONE: Self = Self { gzip: false, deflate: None };
 
-    pub(crate) fn of(head: &RequestHead<'_>) -> Self {
-        Self { gzip: accepts_gzip(head), deflate: elements(head, "sec-websocket-extensions").find_map(deflate_offer) }
+    pub(crate) fn from_head(head: &RequestHead<'_>) -> Self {
+        Self {
+            gzip: accepts_gzip(head),
+            deflate: header_list_elements(head, "sec-websocket-extensions").find_map(parse_deflate_offer),
+        }
     }
 }
 
 impl DeflateOffer {
     /// Returns the value of the response's `Sec-WebSocket-Extensions` header.
-    pub(crate) fn response(self) -> String {
+    pub(crate) fn response_header_value(self) -> String {
         let takeover = if self.takeover { "" } else { "; server_no_context_takeover" };
         let window = if self.names_window { "; server_max_window_bits=15" } else { "" };
         format!("permessage-deflate; client_no_context_takeover{takeover}{window}")
@@ -37,13 +40,13 @@ impl DeflateOffer {
 }
 
 /// Returns the comma-separated elements of all headers with that name, in lower case.
-fn elements<'a>(head: &'a RequestHead<'_>, name: &'a str) -> impl Iterator<Item = String> + 'a {
+fn header_list_elements<'a>(head: &'a RequestHead<'_>, name: &'a str) -> impl Iterator<Item = String> + 'a {
     let elements = head.fields_named(name).flat_map(|value| value.split(|byte| *byte == b','));
     elements.map(|element| String::from_utf8_lossy(element).to_ascii_lowercase())
 }
 
 /// Splits a list element into its name and its parameters.
-fn parameters(element: &str) -> (&str, impl Iterator<Item = (&str, Option<&str>)>) {
+fn split_parameters(element: &str) -> (&str, impl Iterator<Item = (&str, Option<&str>)>) {
     let mut parts = element.split(';').map(str::trim);
     let name = parts.next().unwrap_or_default();
     let parameters = parts.map(|part| match part.split_once('=') {
@@ -55,8 +58,8 @@ fn parameters(element: &str) -> (&str, impl Iterator<Item = (&str, Option<&str>)
 
 fn accepts_gzip(head: &RequestHead<'_>) -> bool {
     let (mut named, mut wildcard) = (None, false);
-    for element in elements(head, "accept-encoding") {
-        let (name, mut parameters) = parameters(&element);
+    for element in header_list_elements(head, "accept-encoding") {
+        let (name, mut parameters) = split_parameters(&element);
         let weight = parameters.find(|(name, _)| *name == "q").map_or(Some("1"), |(_, value)| value);
         let is_accepted = weight.and_then(|weight| weight.parse::<f32>().ok()).is_some_and(|weight| weight > 0.0);
         match name {
@@ -70,8 +73,8 @@ fn accepts_gzip(head: &RequestHead<'_>) -> bool {
 
 /// Parses one element of `Sec-WebSocket-Extensions`. Returns `None` for another extension, an invalid offer, or one
 /// that asks for a smaller server window.
-fn deflate_offer(element: String) -> Option<DeflateOffer> {
-    let (name, parameters) = parameters(&element);
+fn parse_deflate_offer(element: String) -> Option<DeflateOffer> {
+    let (name, parameters) = split_parameters(&element);
     let (mut offer, mut seen) = (DeflateOffer { takeover: true, names_window: false }, Vec::new());
     for (parameter, value) in parameters {
         if seen.contains(&parameter) {
@@ -93,24 +96,26 @@ fn deflate_offer(element: String) -> Option<DeflateOffer> {
 mod tests {
     use super::*;
 
-    fn offer(name: &str, value: &str) -> CompressionOffer {
+    fn offer_from_header(name: &str, value: &str) -> CompressionOffer {
         let request = format!("GET / HTTP/1.1\r\nHost: h\r\n{name}: {value}\r\n\r\n");
-        CompressionOffer::of(&RequestHead::decode_whole(request.as_bytes()).unwrap())
+        CompressionOffer::from_head(&RequestHead::decode_whole(request.as_bytes()).unwrap())
     }
 
     #[test]
     fn gzip_is_used_unless_it_is_absent_or_has_weight_zero() {
         for value in ["gzip", "deflate, GZIP;q=0.5, br", "x-gzip", "*", "*;q=0, gzip"] {
-            assert!(offer("Accept-Encoding", value).gzip, "{value}");
+            assert!(offer_from_header("Accept-Encoding", value).gzip, "{value}");
         }
         for value in ["", "identity", "br, zstd", "gzip;q=0", "gzip ; Q=0.000, *", "*;q=0", "gzip;q=x", "gzipped"] {
-            assert!(!offer("Accept-Encoding", value).gzip, "{value}");
+            assert!(!offer_from_header("Accept-Encoding", value).gzip, "{value}");
         }
     }
 
     #[test]
     fn the_first_acceptable_deflate_offer_is_answered() {
-        let response = |value| offer("Sec-WebSocket-Extensions", value).deflate.map(DeflateOffer::response);
+        let response = |value| {
+            offer_from_header("Sec-WebSocket-Extensions", value).deflate.map(DeflateOffer::response_header_value)
+        };
         let plain = "permessage-deflate; client_no_context_takeover";
         for (value, added) in [
             ("permessage-deflate; client_max_window_bits", Some("")),

@@ -8,6 +8,7 @@
 
 use super::framing::Framing;
 use super::head::is_tchar;
+pub use crate::wire::compat::http1_body::*;
 
 /// The limit on all chunk extensions of a body, above which it is malformed. Without it, a client could send endless
 /// input that has no content.
@@ -19,7 +20,7 @@ const SIZE_DIGITS_MAX: u8 = 16;
 
 /// Why a body is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BodyFault {
+pub enum BodyError {
     /// 400: the chunk framing breaks the named rule. The connection cannot be read further.
     Malformed(&'static str),
     /// 413: the content exceeds the limit, or is declared to. The rest can be [skipped](BodyDecoder::skip).
@@ -108,35 +109,42 @@ impl BodyDecoder {
     /// # Errors
     /// The framing is invalid, or a declared length takes the content over `bytes_max`. Nothing is consumed, and the
     /// caller must discard what this call appended to `sink`.
-    pub fn decode(&mut self, input: &[u8], bytes_max: usize, sink: &mut Vec<u8>) -> Result<BodyProgress, BodyFault> {
-        self.run(input, u64::try_from(bytes_max).unwrap_or(u64::MAX), |content| sink.extend_from_slice(content))
+    pub fn decode(&mut self, input: &[u8], bytes_max: usize, sink: &mut Vec<u8>) -> Result<BodyProgress, BodyError> {
+        self.decode_with_sink(input, u64::try_from(bytes_max).unwrap_or(u64::MAX), |content| {
+            sink.extend_from_slice(content)
+        })
     }
 
     /// Decodes `input` and discards its content, without a size limit. Used for refused uploads.
     ///
     /// # Errors
-    /// The framing is invalid. This never returns [`BodyFault::TooLarge`].
-    pub fn skip(&mut self, input: &[u8]) -> Result<BodyProgress, BodyFault> {
-        self.run(input, u64::MAX, |_| {})
+    /// The framing is invalid. This never returns [`BodyError::TooLarge`].
+    pub fn skip(&mut self, input: &[u8]) -> Result<BodyProgress, BodyError> {
+        self.decode_with_sink(input, u64::MAX, |_| {})
     }
 
-    fn run(&mut self, input: &[u8], bytes_max: u64, mut sink: impl FnMut(&[u8])) -> Result<BodyProgress, BodyFault> {
+    fn decode_with_sink(
+        &mut self,
+        input: &[u8],
+        bytes_max: u64,
+        mut sink: impl FnMut(&[u8]),
+    ) -> Result<BodyProgress, BodyError> {
         // Work on a copy, so that a failed call leaves the decoder unchanged.
         let mut next = *self;
         let mut rest = input;
-        next.admit_length(bytes_max)?;
+        next.check_content_length(bytes_max)?;
         loop {
             if let BodyState::Length(left) | BodyState::Content(left) = next.state {
                 let (content, after) = rest.split_at(usize::try_from(left).unwrap_or(usize::MAX).min(rest.len()));
                 sink(content);
-                next.take_content(content.len() as u64);
+                next.advance_content(content.len() as u64);
                 rest = after;
             }
             if next.is_done() {
                 break;
             }
             let Some((&b, after)) = rest.split_first() else { break };
-            next.state = next.step(b, bytes_max)?;
+            next.state = next.decode_framing_byte(b, bytes_max)?;
             rest = after;
         }
         *self = next;
@@ -144,14 +152,14 @@ impl BodyDecoder {
     }
 
     /// Rejects a `Content-Length` above `bytes_max`.
-    fn admit_length(&self, bytes_max: u64) -> Result<(), BodyFault> {
+    fn check_content_length(&self, bytes_max: u64) -> Result<(), BodyError> {
         match self.state {
-            BodyState::Length(left) if self.received.saturating_add(left) > bytes_max => Err(BodyFault::TooLarge),
+            BodyState::Length(left) if self.received.saturating_add(left) > bytes_max => Err(BodyError::TooLarge),
             _ => Ok(()),
         }
     }
 
-    fn take_content(&mut self, bytes: u64) {
+    fn advance_content(&mut self, bytes: u64) {
         self.received = self.received.saturating_add(bytes);
         self.state = match self.state {
             BodyState::Length(left) if left > bytes => BodyState::Length(left - bytes),
@@ -162,8 +170,8 @@ impl BodyDecoder {
     }
 
     /// Returns the state after one byte of framing.
-    fn step(&mut self, b: u8, bytes_max: u64) -> Result<BodyState, BodyFault> {
-        let malformed = |rule| Err(BodyFault::Malformed(rule));
+    fn decode_framing_byte(&mut self, b: u8, bytes_max: u64) -> Result<BodyState, BodyError> {
+        let malformed = |rule| Err(BodyError::Malformed(rule));
         Ok(match (self.state, b) {
             (BodyState::Size { size, digits }, b) if b.is_ascii_hexdigit() => {
                 if digits == SIZE_DIGITS_MAX {
@@ -174,19 +182,21 @@ impl BodyDecoder {
             }
             (BodyState::Size { digits: 0, .. }, _) => return malformed("a chunk does not begin with its size"),
             (BodyState::Size { size, .. } | BodyState::Extension { size }, b'\r') => BodyState::SizeLf { size },
-            (BodyState::Size { size, .. } | BodyState::BeforeExtension { size }, b';') => self.extension_byte(size)?,
+            (BodyState::Size { size, .. } | BodyState::BeforeExtension { size }, b';') => {
+                self.count_extension_byte(size)?
+            }
             (BodyState::Size { size, .. } | BodyState::BeforeExtension { size }, b' ' | b'\t') => {
-                self.extension_byte(size)?;
+                self.count_extension_byte(size)?;
                 BodyState::BeforeExtension { size }
             }
-            (BodyState::Extension { size }, b) if is_text(b) => self.extension_byte(size)?,
+            (BodyState::Extension { size }, b) if is_text_byte(b) => self.count_extension_byte(size)?,
             (BodyState::Size { .. } | BodyState::BeforeExtension { .. } | BodyState::Extension { .. }, _) => {
                 return malformed("expected an extension or CR LF after the chunk size");
             }
             (BodyState::SizeLf { size: 0 }, b'\n') => BodyState::Trailer,
             (BodyState::SizeLf { size }, b'\n') => {
                 if self.received.saturating_add(size) > bytes_max {
-                    return Err(BodyFault::TooLarge);
+                    return Err(BodyError::TooLarge);
                 }
                 BodyState::Content(size)
             }
@@ -195,15 +205,15 @@ impl BodyDecoder {
             (BodyState::ContentCr | BodyState::ContentLf, _) => return malformed("a chunk exceeds its declared size"),
             (BodyState::Trailer, b'\r') => BodyState::LastLf,
             (BodyState::Trailer | BodyState::TrailerName, b) if is_tchar(b) => {
-                self.trailer_byte(BodyState::TrailerName)?
+                self.count_trailer_byte(BodyState::TrailerName)?
             }
-            (BodyState::TrailerName, b':') => self.trailer_byte(BodyState::TrailerValue)?,
+            (BodyState::TrailerName, b':') => self.count_trailer_byte(BodyState::TrailerValue)?,
             (BodyState::TrailerValue, b'\r') => BodyState::TrailerLf,
-            (BodyState::TrailerValue, b) if is_text(b) => self.trailer_byte(BodyState::TrailerValue)?,
+            (BodyState::TrailerValue, b) if is_text_byte(b) => self.count_trailer_byte(BodyState::TrailerValue)?,
             (BodyState::Trailer | BodyState::TrailerName | BodyState::TrailerValue, _) => {
                 return malformed("a trailer is not a valid header line");
             }
-            (BodyState::TrailerLf, b'\n') => self.trailer_byte(BodyState::Trailer)?,
+            (BodyState::TrailerLf, b'\n') => self.count_trailer_byte(BodyState::Trailer)?,
             (BodyState::LastLf, b'\n') => BodyState::Done,
             (BodyState::SizeLf { .. } | BodyState::TrailerLf | BodyState::LastLf, _) => {
                 return malformed("the chunk framing contains a CR without LF");
@@ -213,25 +223,25 @@ impl BodyDecoder {
         })
     }
 
-    fn extension_byte(&mut self, size: u64) -> Result<BodyState, BodyFault> {
+    fn count_extension_byte(&mut self, size: u64) -> Result<BodyState, BodyError> {
         self.extension_bytes += 1;
         if self.extension_bytes > EXTENSION_BYTES_MAX {
-            return Err(BodyFault::Malformed("the chunk extensions are too large"));
+            return Err(BodyError::Malformed("the chunk extensions are too large"));
         }
         Ok(BodyState::Extension { size })
     }
 
-    fn trailer_byte(&mut self, next: BodyState) -> Result<BodyState, BodyFault> {
+    fn count_trailer_byte(&mut self, next: BodyState) -> Result<BodyState, BodyError> {
         self.trailer_bytes += 1;
         if self.trailer_bytes > TRAILER_BYTES_MAX {
-            return Err(BodyFault::Malformed("the trailers are too large"));
+            return Err(BodyError::Malformed("the trailers are too large"));
         }
         Ok(next)
     }
 }
 
 /// Returns whether a byte is allowed in an extension or a trailer value: a tab, or any non-control byte.
-fn is_text(b: u8) -> bool {
+fn is_text_byte(b: u8) -> bool {
     b == b'\t' || (b >= b' ' && b != 0x7f)
 }
 
@@ -244,9 +254,14 @@ mod tests {
     const BYTES_MAX: usize = 64;
 
     /// The content and the bytes consumed, or `None` if the body is incomplete.
-    type Outcome = Result<Option<(Vec<u8>, usize)>, BodyFault>;
+    type Outcome = Result<Option<(Vec<u8>, usize)>, BodyError>;
 
-    fn in_pieces(framing: Framing, bytes: &[u8], cuts: impl IntoIterator<Item = usize>, bytes_max: usize) -> Outcome {
+    fn decode_in_pieces(
+        framing: Framing,
+        bytes: &[u8],
+        cuts: impl IntoIterator<Item = usize>,
+        bytes_max: usize,
+    ) -> Outcome {
         let mut decoder = BodyDecoder::new(framing);
         let (mut content, mut start) = (Vec::new(), 0);
         for end in cuts.into_iter().chain([bytes.len()]) {
@@ -264,32 +279,32 @@ mod tests {
     /// Decodes `bytes`, and checks that splitting the input or skipping the body gives the same outcome.
     fn decode(framing: Framing, bytes: impl AsRef<[u8]>) -> Outcome {
         let bytes = bytes.as_ref();
-        let whole = in_pieces(framing, bytes, [], BYTES_MAX);
+        let whole = decode_in_pieces(framing, bytes, [], BYTES_MAX);
         for cut in 0..bytes.len() {
-            assert_eq!(in_pieces(framing, bytes, [cut], BYTES_MAX), whole, "cut at {cut}: {bytes:?}");
+            assert_eq!(decode_in_pieces(framing, bytes, [cut], BYTES_MAX), whole, "cut at {cut}: {bytes:?}");
         }
-        assert_eq!(in_pieces(framing, bytes, 0..bytes.len(), BYTES_MAX), whole, "byte by byte: {bytes:?}");
-        if whole != Err(BodyFault::TooLarge) {
+        assert_eq!(decode_in_pieces(framing, bytes, 0..bytes.len(), BYTES_MAX), whole, "byte by byte: {bytes:?}");
+        if whole != Err(BodyError::TooLarge) {
             let skipped = BodyDecoder::new(framing).skip(bytes);
             assert_eq!(skipped.map(|progress| progress.done), whole.clone().map(|w| w.is_some()), "skipped: {bytes:?}");
         }
         whole
     }
 
-    fn chunked(bytes: impl AsRef<[u8]>) -> Outcome {
+    fn decode_chunked(bytes: impl AsRef<[u8]>) -> Outcome {
         decode(Framing::Chunked, bytes)
     }
 
-    fn done(content: &str, consumed: usize) -> Outcome {
+    fn complete_outcome(content: &str, consumed: usize) -> Outcome {
         Ok(Some((content.into(), consumed)))
     }
 
     #[test]
     fn fixed_length_body_ends_at_its_length() {
-        assert_eq!(decode(Framing::Length(5), "helloPOST"), done("hello", 5));
+        assert_eq!(decode(Framing::Length(5), "helloPOST"), complete_outcome("hello", 5));
         assert_eq!(decode(Framing::Length(5), "hell"), Ok(None));
-        assert_eq!(decode(Framing::None, "GET"), done("", 0));
-        assert_eq!(decode(Framing::Length(0), "GET"), done("", 0));
+        assert_eq!(decode(Framing::None, "GET"), complete_outcome("", 0));
+        assert_eq!(decode(Framing::Length(0), "GET"), complete_outcome("", 0));
     }
 
     #[test]
@@ -304,8 +319,8 @@ mod tests {
             ("5 \t;x\r\nhello\r\n0\r\n\r\n", "hello"),
             ("5\r\nhello\r\n0\r\nContent-Length: 7\r\nX:\r\nY: \t\u{e9}\r\n\r\n", "hello"),
         ] {
-            assert_eq!(chunked(format!("{bytes}GET")), done(content, bytes.len()), "{bytes:?}");
-            assert_eq!(chunked(&bytes[..bytes.len() - 1]), Ok(None), "{bytes:?}");
+            assert_eq!(decode_chunked(format!("{bytes}GET")), complete_outcome(content, bytes.len()), "{bytes:?}");
+            assert_eq!(decode_chunked(&bytes[..bytes.len() - 1]), Ok(None), "{bytes:?}");
         }
     }
 
@@ -345,8 +360,8 @@ mod tests {
             ("7.1.2", "0\r\nX\r\n\r\n"),
             ("7.1.2", "0\r\nX: \0\r\n\r\n"),
         ] {
-            let outcome = chunked(bytes);
-            assert!(matches!(outcome, Err(BodyFault::Malformed(_))), "RFC 9112 §{rfc9112}: {bytes:?}: {outcome:?}");
+            let outcome = decode_chunked(bytes);
+            assert!(matches!(outcome, Err(BodyError::Malformed(_))), "RFC 9112 §{rfc9112}: {bytes:?}: {outcome:?}");
         }
     }
 
@@ -358,33 +373,33 @@ mod tests {
         );
         assert_eq!(
             decode(Framing::Length(65), ""),
-            Err(BodyFault::TooLarge),
+            Err(BodyError::TooLarge),
             "a Content-Length over the limit should be refused at once"
         );
-        assert_eq!(decode(Framing::Length(u64::MAX), ""), Err(BodyFault::TooLarge));
+        assert_eq!(decode(Framing::Length(u64::MAX), ""), Err(BodyError::TooLarge));
 
         let half = format!("20\r\n{}\r\n", "x".repeat(32));
         assert!(
-            matches!(chunked(format!("{half}{half}0\r\n\r\n")), Ok(Some(_))),
+            matches!(decode_chunked(format!("{half}{half}0\r\n\r\n")), Ok(Some(_))),
             "a body at the limit should be accepted"
         );
         assert_eq!(
-            chunked(format!("{half}{half}1\r\n")),
-            Err(BodyFault::TooLarge),
+            decode_chunked(format!("{half}{half}1\r\n")),
+            Err(BodyError::TooLarge),
             "a chunk size over the limit should be refused at once"
         );
-        assert_eq!(chunked(format!("{half}{half}1\r")), Ok(None));
-        assert_eq!(chunked("ffffffffffffffff\r\n"), Err(BodyFault::TooLarge));
-        assert_eq!(chunked(format!("{half}ffffffffffffffff\r\n")), Err(BodyFault::TooLarge));
+        assert_eq!(decode_chunked(format!("{half}{half}1\r")), Ok(None));
+        assert_eq!(decode_chunked("ffffffffffffffff\r\n"), Err(BodyError::TooLarge));
+        assert_eq!(decode_chunked(format!("{half}ffffffffffffffff\r\n")), Err(BodyError::TooLarge));
     }
 
     #[test]
-    fn a_refused_body_can_be_skipped_from_where_it_was_refused() {
+    fn rest_of_a_rejected_body_can_be_skipped() {
         let refused = format!("41\r\n{}\r\n0\r\n\r\n", "x".repeat(65));
         for (framing, bytes) in [(Framing::Chunked, refused.as_bytes()), (Framing::Length(65), &[b'x'; 65][..])] {
             let mut decoder = BodyDecoder::new(framing);
             let input = [bytes, b"GET"].concat();
-            assert_eq!(decoder.decode(&input, BYTES_MAX, &mut Vec::new()), Err(BodyFault::TooLarge));
+            assert_eq!(decoder.decode(&input, BYTES_MAX, &mut Vec::new()), Err(BodyError::TooLarge));
             assert_eq!(decoder.skip(&input), Ok(BodyProgress { consumed: bytes.len(), done: true }));
         }
     }
@@ -393,11 +408,11 @@ mod tests {
     fn chunk_extensions_and_trailers_are_size_limited() {
         let extended = |bytes: usize| format!("1;{}\r\nx\r\n", "e".repeat(bytes - 1));
         let (half, max) = (usize::from(EXTENSION_BYTES_MAX) / 2, usize::from(TRAILER_BYTES_MAX));
-        let whole = |bytes: &str| in_pieces(Framing::Chunked, bytes.as_bytes(), [], BYTES_MAX);
+        let whole = |bytes: &str| decode_in_pieces(Framing::Chunked, bytes.as_bytes(), [], BYTES_MAX);
         let at = format!("{}{}0\r\n\r\n", extended(half), extended(half));
         assert!(matches!(whole(&at), Ok(Some(_))), "extensions at the limit, in two chunks, should be accepted");
         let over = format!("{}{}", extended(half), extended(half + 1));
-        assert!(matches!(whole(&over), Err(BodyFault::Malformed(_))), "extensions over the limit should be refused");
+        assert!(matches!(whole(&over), Err(BodyError::Malformed(_))), "extensions over the limit should be refused");
 
         // The counted bytes are the name, the colon, the value and the LF.
         let trailer = |bytes: usize| format!("0\r\nX:{}\r\n", "t".repeat(bytes - 3));
@@ -406,14 +421,14 @@ mod tests {
             "trailers at the limit should be accepted"
         );
         assert!(
-            matches!(whole(&trailer(max + 1)), Err(BodyFault::Malformed(_))),
+            matches!(whole(&trailer(max + 1)), Err(BodyError::Malformed(_))),
             "trailers over the limit should be refused"
         );
     }
 
     proptest! {
         #[test]
-        fn encoded_chunks_decode_to_their_content_at_any_cuts(
+        fn encoded_chunks_decode_to_their_content_however_they_are_split(
             chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..40), 0..8),
             mut cuts in proptest::collection::vec(0_usize..400, 0..8),
         ) {
@@ -426,12 +441,12 @@ mod tests {
             bytes.extend_from_slice(b"GET / HTTP/1.1\r\n");
             cuts.iter_mut().for_each(|cut| *cut %= bytes.len());
             cuts.sort_unstable();
-            prop_assert_eq!(in_pieces(Framing::Chunked, &bytes, cuts, usize::MAX), Ok(Some((chunks.concat(), end))));
+            prop_assert_eq!(decode_in_pieces(Framing::Chunked, &bytes, cuts, usize::MAX), Ok(Some((chunks.concat(), end))));
         }
 
         #[test]
         fn any_input_decodes_the_same_however_it_is_split(bytes in "(0|1|5|[0-9a-f]{1,3}|\r\n|\r\n|\r\n|\n|;|X: y|[ -~]{0,5}|\\PC){0,12}") {
-            let _ = chunked(bytes);
+            let _ = decode_chunked(bytes);
         }
     }
 }

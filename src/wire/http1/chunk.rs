@@ -4,7 +4,7 @@
 //! nothing, because an empty chunk would end the body.
 
 use crate::wire::digits::{hex_len, push_hex};
-use crate::wire::http1::fault::Version;
+use crate::wire::http1::head_error::Version;
 
 /// The chunk that ends a body, without trailers.
 pub const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
@@ -24,7 +24,7 @@ pub enum StreamFraming {
 impl StreamFraming {
     /// Returns the framing for a client's HTTP version.
     #[must_use]
-    pub fn of(version: Version) -> Self {
+    pub fn for_version(version: Version) -> Self {
         match version {
             Version::Http10 => Self::UntilClose,
             Version::Http11 => Self::Chunked,
@@ -33,14 +33,14 @@ impl StreamFraming {
 
     /// Frames and appends `content`, which must consist of whole messages.
     pub fn encode(self, out: &mut Vec<u8>, content: &[u8]) {
-        self.begin(out, content.len());
+        self.encode_prefix(out, content.len());
         out.extend_from_slice(content);
-        self.finish(out, content.len());
+        self.encode_suffix(out, content.len());
     }
 
     /// Returns the bytes that end the body.
     #[must_use]
-    pub fn last(self) -> &'static [u8] {
+    pub fn terminator(self) -> &'static [u8] {
         match self {
             Self::Chunked => LAST_CHUNK,
             Self::UntilClose => b"",
@@ -48,7 +48,7 @@ impl StreamFraming {
     }
 
     /// Appends the framing that precedes content of the given length.
-    pub(in crate::wire) fn begin(self, out: &mut Vec<u8>, content_bytes: usize) {
+    pub(in crate::wire) fn encode_prefix(self, out: &mut Vec<u8>, content_bytes: usize) {
         if self == Self::Chunked && content_bytes > 0 {
             out.reserve(chunk_overhead(content_bytes) + content_bytes);
             encode_chunk_head(out, content_bytes);
@@ -56,7 +56,7 @@ impl StreamFraming {
     }
 
     /// Appends the framing that follows content of the given length.
-    pub(in crate::wire) fn finish(self, out: &mut Vec<u8>, content_bytes: usize) {
+    pub(in crate::wire) fn encode_suffix(self, out: &mut Vec<u8>, content_bytes: usize) {
         if self == Self::Chunked && content_bytes > 0 {
             out.extend_from_slice(CHUNK_END);
         }
@@ -99,11 +99,11 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_chunk_is_size_line_content_line_end() {
+    fn chunk_is_encoded_as_size_line_then_content_then_crlf() {
         let mut out = Vec::new();
         StreamFraming::Chunked.encode(&mut out, b": open\n\n");
         StreamFraming::Chunked.encode(&mut out, &[b'x'; 26]);
-        out.extend_from_slice(StreamFraming::Chunked.last());
+        out.extend_from_slice(StreamFraming::Chunked.terminator());
         assert_eq!(out, b"8\r\n: open\n\n\r\n1a\r\nxxxxxxxxxxxxxxxxxxxxxxxxxx\r\n0\r\n\r\n");
     }
 
@@ -111,7 +111,7 @@ mod tests {
     fn unchunked_stream_adds_no_framing() {
         let mut out = Vec::new();
         StreamFraming::UntilClose.encode(&mut out, b": open\n\n");
-        out.extend_from_slice(StreamFraming::UntilClose.last());
+        out.extend_from_slice(StreamFraming::UntilClose.terminator());
         assert_eq!(out, b": open\n\n");
     }
 

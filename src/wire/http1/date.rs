@@ -34,22 +34,22 @@ impl Date {
 mod tests {
     use super::*;
 
-    fn formatted(seconds: u64) -> String {
+    fn format_unix_seconds(seconds: u64) -> String {
         String::from_utf8(Date::at(UNIX_EPOCH + Duration::from_secs(seconds)).as_bytes().to_vec()).unwrap()
     }
 
     #[test]
     fn time_is_formatted_as_imf_fixdate() {
         // RFC 9110 §5.6.7
-        assert_eq!(formatted(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
-        assert_eq!(formatted(951_782_400), "Tue, 29 Feb 2000 00:00:00 GMT");
-        assert_eq!(formatted(0), "Thu, 01 Jan 1970 00:00:00 GMT");
+        assert_eq!(format_unix_seconds(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
+        assert_eq!(format_unix_seconds(951_782_400), "Tue, 29 Feb 2000 00:00:00 GMT");
+        assert_eq!(format_unix_seconds(0), "Thu, 01 Jan 1970 00:00:00 GMT");
     }
 
     #[test]
     fn out_of_range_time_is_clamped() {
-        assert_eq!(formatted(LAST), "Fri, 31 Dec 9999 23:59:59 GMT");
-        assert_eq!(formatted(LAST + 1), formatted(LAST));
+        assert_eq!(format_unix_seconds(LAST), "Fri, 31 Dec 9999 23:59:59 GMT");
+        assert_eq!(format_unix_seconds(LAST + 1), format_unix_seconds(LAST));
         assert_eq!(Date::at(UNIX_EPOCH - Duration::from_secs(1)), Date::at(UNIX_EPOCH));
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Where the RFCs allow a choice, this module takes the strict one to prevent request smuggling.
 
-use crate::wire::http1::fault::{HeadFault, Version};
+use crate::wire::http1::head_error::{HeadError, Version};
 
 /// How a request body is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,30 +33,30 @@ pub(super) struct FieldFacts {
 impl FieldFacts {
     /// Records one header line.
     #[inline]
-    pub(super) fn note(&mut self, name: &str, value: &[u8]) -> Result<(), HeadFault> {
+    pub(super) fn record_header(&mut self, name: &str, value: &[u8]) -> Result<(), HeadError> {
         let is = |known: &str| name.eq_ignore_ascii_case(known);
         if is("host") {
             if std::mem::replace(&mut self.host, true) {
-                return Err(HeadFault::Malformed("repeated Host header"));
+                return Err(HeadError::Malformed("repeated Host header"));
             }
         } else if is("content-length") {
             // RFC 9112 §6.3 would allow equal repetitions, but legitimate clients do not send them.
             if self.content_length.is_some() {
-                return Err(HeadFault::Malformed("repeated Content-Length header"));
+                return Err(HeadError::Malformed("repeated Content-Length header"));
             }
-            let length = parse_length(value).ok_or(HeadFault::Malformed("Content-Length is not a valid number"))?;
+            let length = parse_length(value).ok_or(HeadError::Malformed("Content-Length is not a valid number"))?;
             self.content_length = Some(length);
         } else if is("transfer-encoding") {
             if std::mem::replace(&mut self.chunked, true) || !value.eq_ignore_ascii_case(b"chunked") {
-                return Err(HeadFault::Malformed("Transfer-Encoding must appear once, with the value chunked"));
+                return Err(HeadError::Malformed("Transfer-Encoding must appear once, with the value chunked"));
             }
         } else if is("connection") {
-            for option in list(value) {
+            for option in split_comma_list(value) {
                 self.close |= option.eq_ignore_ascii_case(b"close");
                 self.keep_alive |= option.eq_ignore_ascii_case(b"keep-alive");
             }
         } else if is("expect") {
-            for expectation in list(value) {
+            for expectation in split_comma_list(value) {
                 let is_continue = expectation.eq_ignore_ascii_case(b"100-continue");
                 self.expect_continue |= is_continue;
                 self.expect_other |= !is_continue;
@@ -66,21 +66,21 @@ impl FieldFacts {
     }
 
     /// Checks that `Host` is present. Only HTTP/1.0 may omit it (RFC 9112 §3.2).
-    pub(super) fn require_host(&self, version: Version) -> Result<(), HeadFault> {
-        if self.host || version == Version::Http10 { Ok(()) } else { Err(HeadFault::Malformed("missing Host header")) }
+    pub(super) fn require_host(&self, version: Version) -> Result<(), HeadError> {
+        if self.host || version == Version::Http10 { Ok(()) } else { Err(HeadError::Malformed("missing Host header")) }
     }
 
     /// Returns whether the connection stays open (RFC 9112 §9.3). `close` overrides `keep-alive`.
-    pub(super) fn persists(&self, version: Version) -> bool {
+    pub(super) fn is_keep_alive(&self, version: Version) -> bool {
         !self.close && (self.keep_alive || version == Version::Http11)
     }
 
-    pub(super) fn framing(&self, version: Version) -> Result<Framing, HeadFault> {
+    pub(super) fn framing(&self, version: Version) -> Result<Framing, HeadError> {
         match (self.chunked, self.content_length) {
-            (true, Some(_)) => Err(HeadFault::Malformed("send Content-Length or Transfer-Encoding, not both")),
+            (true, Some(_)) => Err(HeadError::Malformed("send Content-Length or Transfer-Encoding, not both")),
             // RFC 9112 §6.1: an HTTP/1.0 proxy may have forwarded the header without decoding the body.
             (true, None) if version == Version::Http10 => {
-                Err(HeadFault::Malformed("Transfer-Encoding requires HTTP/1.1"))
+                Err(HeadError::Malformed("Transfer-Encoding requires HTTP/1.1"))
             }
             (true, None) => Ok(Framing::Chunked),
             (false, None | Some(0)) => Ok(Framing::None),
@@ -90,7 +90,7 @@ impl FieldFacts {
 }
 
 /// Iterates over the non-empty elements of a comma-separated list (RFC 9110 §5.6.1).
-fn list(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_comma_list(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     value.split(|&b| b == b',').map(<[u8]>::trim_ascii).filter(|element| !element.is_empty())
 }
 
@@ -111,14 +111,14 @@ mod tests {
     use crate::wire::http1::RequestHead;
 
     /// Parses a request with exactly these header lines.
-    fn head(version: &str, lines: &str) -> Option<(Framing, bool, bool, bool)> {
+    fn parse_head(version: &str, lines: &str) -> Option<(Framing, bool, bool, bool)> {
         let bytes = format!("POST /events HTTP/{version}\r\n{lines}\r\n");
         RequestHead::decode_whole(bytes.as_bytes())
             .map(|head| (head.framing, head.keep_alive, head.expect_continue, head.expect_other))
     }
 
-    fn framing(lines: &str) -> Option<Framing> {
-        head("1.1", &format!("Host: a\r\n{lines}")).map(|(framing, ..)| framing)
+    fn parse_framing(lines: &str) -> Option<Framing> {
+        parse_head("1.1", &format!("Host: a\r\n{lines}")).map(|(framing, ..)| framing)
     }
 
     #[test]
@@ -133,7 +133,7 @@ mod tests {
             ("Transfer-Encoding: chunked\r\n", Framing::Chunked),
             ("transfer-encoding: CHUNKED \r\n", Framing::Chunked),
         ] {
-            assert_eq!(framing(lines), Some(expected), "{lines:?}");
+            assert_eq!(parse_framing(lines), Some(expected), "{lines:?}");
         }
     }
 
@@ -167,15 +167,15 @@ mod tests {
             ("6.3", "Content-Length: 18446744073709551616\r\n"),
             ("6.3", "Content-Length:\r\n"),
         ] {
-            assert_eq!(framing(lines), None, "RFC 9112 §{rfc9112}: {lines:?}");
+            assert_eq!(parse_framing(lines), None, "RFC 9112 §{rfc9112}: {lines:?}");
         }
     }
 
     #[test]
     fn http_1_0_has_no_transfer_codings() {
         // RFC 9112 §6.1
-        assert_eq!(head("1.0", "Transfer-Encoding: chunked\r\n"), None);
-        assert_eq!(head("1.0", "Content-Length: 5\r\n"), Some((Framing::Length(5), false, false, false)));
+        assert_eq!(parse_head("1.0", "Transfer-Encoding: chunked\r\n"), None);
+        assert_eq!(parse_head("1.0", "Content-Length: 5\r\n"), Some((Framing::Length(5), false, false, false)));
     }
 
     #[test]
@@ -190,7 +190,7 @@ mod tests {
             ("1.0", "", true),
             ("1.0", "Host: a\r\nHost: b\r\n", false),
         ] {
-            assert_eq!(head(version, lines).is_some(), good, "{version} {lines:?}");
+            assert_eq!(parse_head(version, lines).is_some(), good, "{version} {lines:?}");
         }
     }
 
@@ -208,7 +208,7 @@ mod tests {
             ("1.0", "Connection: Keep-Alive\r\n", true),
             ("1.0", "Connection: keep-alive, close\r\n", false),
         ] {
-            let head = head(version, &format!("Host: a\r\n{lines}"));
+            let head = parse_head(version, &format!("Host: a\r\n{lines}"));
             assert_eq!(head.map(|(_, keep_alive, ..)| keep_alive), Some(persists), "{version} {lines:?}");
         }
     }
@@ -227,7 +227,7 @@ mod tests {
             ("1.0", "Expect: 100-continue\r\n", (false, false)),
             ("1.0", "Expect: x\r\n", (false, false)),
         ] {
-            let head = head(version, &format!("Host: a\r\n{lines}"));
+            let head = parse_head(version, &format!("Host: a\r\n{lines}"));
             assert_eq!(head.map(|(_, _, go_on, other)| (go_on, other)), Some(expected), "{version} {lines:?}");
         }
     }

@@ -7,7 +7,7 @@ use std::io::Write;
 
 use flate2::write::MultiGzDecoder;
 
-use super::body::{BodyDecoder, BodyFault, BodyProgress};
+use super::body::{BodyDecoder, BodyError, BodyProgress};
 use super::head::RequestHead;
 
 /// Input bytes inflated at once. They yield at most about 128 KiB.
@@ -20,10 +20,10 @@ const STEP_OUTPUT_BYTES: usize = 64 << 10;
 const DECODER_BYTES: usize = 272 << 10;
 /// First byte of a gzip stream. No JSON text begins with it.
 const MAGIC: u8 = 0x1f;
-const CORRUPT: BodyFault = BodyFault::Malformed("content-encoding: the gzip data is corrupt or incomplete");
+const CORRUPT: BodyError = BodyError::Malformed("content-encoding: the gzip data is corrupt or incomplete");
 
 /// Returns whether the request's `Content-Encoding` lists one of `codings`.
-pub(crate) fn has_coding(head: &RequestHead<'_>, codings: &[&str]) -> bool {
+pub(crate) fn has_content_encoding(head: &RequestHead<'_>, codings: &[&str]) -> bool {
     let mut listed = head.fields_named("content-encoding").flat_map(|field| field.split(|byte| *byte == b','));
     listed.any(|listed| codings.iter().any(|coding| listed.trim_ascii().eq_ignore_ascii_case(coding.as_bytes())))
 }
@@ -46,7 +46,7 @@ impl Inflater {
         input: &[u8],
         bytes_max: usize,
         out: &mut Vec<u8>,
-    ) -> Result<BodyProgress, BodyFault> {
+    ) -> Result<BodyProgress, BodyError> {
         let (output_end, mut consumed, mut compressed) = (out.len() + STEP_OUTPUT_BYTES, 0, Vec::new());
         loop {
             let piece = input.get(consumed..input.len().min(consumed + PIECE_BYTES)).unwrap_or_default();
@@ -56,7 +56,7 @@ impl Inflater {
             if out.is_empty() && self.decoder.is_none() && compressed.first() == Some(&MAGIC) {
                 self.decoder = Some(Box::new(MultiGzDecoder::new(Vec::new())));
             }
-            append(out, &self.inflate(&compressed, progress.done).map_err(|_| CORRUPT)?, bytes_max)?;
+            append_within_limit(out, &self.inflate(&compressed, progress.done).map_err(|_| CORRUPT)?, bytes_max)?;
             if progress.done || consumed >= input.len().min(STEP_INPUT_BYTES) || out.len() >= output_end {
                 return Ok(BodyProgress { consumed, done: progress.done });
             }
@@ -79,10 +79,10 @@ impl Inflater {
 }
 
 /// Appends `bytes` without letting the length or the capacity of `out` exceed `bytes_max`.
-fn append(out: &mut Vec<u8>, bytes: &[u8], bytes_max: usize) -> Result<(), BodyFault> {
+fn append_within_limit(out: &mut Vec<u8>, bytes: &[u8], bytes_max: usize) -> Result<(), BodyError> {
     let length = out.len() + bytes.len();
     if length > bytes_max {
-        return Err(BodyFault::TooLarge);
+        return Err(BodyError::TooLarge);
     }
     if length > out.capacity() {
         out.reserve_exact((2 * length).min(bytes_max) - out.len());

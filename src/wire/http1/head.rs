@@ -19,8 +19,8 @@ use std::ops::Range;
 use memchr::memchr2;
 use smallvec::SmallVec;
 
-use super::fault::{HeadFault, Version};
 use super::framing::{FieldFacts, Framing};
+use super::head_error::{HeadError, Version};
 use crate::limits::{HEADER_FIELDS_MAX, Limits};
 use crate::wire::Decoded;
 
@@ -81,46 +81,50 @@ impl<'a> RequestHead<'a> {
 
     /// Iterates over the values of all headers named `name`, ignoring case.
     pub fn fields_named<'s>(&'s self, name: &'s str) -> impl Iterator<Item = &'a [u8]> + 's {
-        self.fields.iter().filter(move |[own, _]| self.is_name(own, name)).map(|[_, value]| self.part(value))
+        self.fields
+            .iter()
+            .filter(move |[own, _]| self.is_header_name(own, name))
+            .map(|[_, value]| self.bytes_in_range(value))
     }
 
-    fn part(&self, range: &Range<u32>) -> &'a [u8] {
+    fn bytes_in_range(&self, range: &Range<u32>) -> &'a [u8] {
         self.lines.get(range.start as usize..range.end as usize).unwrap_or_default()
     }
 
     #[inline]
-    fn is_name(&self, range: &Range<u32>, name: &str) -> bool {
-        (range.end - range.start) as usize == name.len() && self.part(range).eq_ignore_ascii_case(name.as_bytes())
+    fn is_header_name(&self, range: &Range<u32>, name: &str) -> bool {
+        (range.end - range.start) as usize == name.len()
+            && self.bytes_in_range(range).eq_ignore_ascii_case(name.as_bytes())
     }
 
     /// Returns a copy without the headers named `name`.
     pub(crate) fn without_field(&self, name: &str) -> Self {
-        let fields = self.fields.iter().filter(|[own, _]| !self.is_name(own, name)).cloned().collect();
+        let fields = self.fields.iter().filter(|[own, _]| !self.is_header_name(own, name)).cloned().collect();
         Self { fields, ..*self }
     }
 
     /// Parses complete CRLF-terminated lines, of which the last is blank.
-    fn from_lines(lines: &'a [u8]) -> Result<Self, HeadFault> {
+    fn from_lines(lines: &'a [u8]) -> Result<Self, HeadError> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADER_FIELDS_MAX];
         let mut request = httparse::Request::new(&mut []);
         match request.parse_with_uninit_headers(lines, &mut headers) {
             Ok(httparse::Status::Complete(_)) => {}
-            Ok(httparse::Status::Partial) => return Err(HeadFault::Malformed("incomplete request headers")),
-            Err(error) => return Err(syntax_fault(error, lines)),
+            Ok(httparse::Status::Partial) => return Err(HeadError::Malformed("incomplete request headers")),
+            Err(error) => return Err(syntax_error(error, lines)),
         }
         let (Some(method), Some(target), Some(minor)) = (request.method, request.path, request.version) else {
-            return Err(HeadFault::Malformed("incomplete request line"));
+            return Err(HeadError::Malformed("incomplete request line"));
         };
-        if !is_target(method, target) {
-            return Err(HeadFault::Malformed("the request target must be a path or an absolute URL"));
+        if !is_valid_target(method, target) {
+            return Err(HeadError::Malformed("the request target must be a path or an absolute URL"));
         }
         let version = if minor == 0 { Version::Http10 } else { Version::Http11 };
         let mut facts = FieldFacts::default();
         let mut fields = SmallVec::new();
         for header in request.headers.iter() {
             let value = header.value.trim_ascii();
-            facts.note(header.name, value)?;
-            fields.push([range_in(lines, header.name.as_bytes()), range_in(lines, value)]);
+            facts.record_header(header.name, value)?;
+            fields.push([subslice_range(lines, header.name.as_bytes()), subslice_range(lines, value)]);
         }
         facts.require_host(version)?;
         // RFC 9110 §10.1.1: ignore an HTTP/1.0 client's expectations.
@@ -130,7 +134,7 @@ impl<'a> RequestHead<'a> {
             target,
             version,
             framing: facts.framing(version)?,
-            keep_alive: facts.persists(version),
+            keep_alive: facts.is_keep_alive(version),
             expect_continue: http11 && facts.expect_continue,
             expect_other: http11 && facts.expect_other,
             lines,
@@ -140,14 +144,14 @@ impl<'a> RequestHead<'a> {
 }
 
 /// Returns where `part`, which is empty or a subslice of `whole`, lies in it.
-fn range_in(whole: &[u8], part: &[u8]) -> Range<u32> {
+fn subslice_range(whole: &[u8], part: &[u8]) -> Range<u32> {
     let start = if part.is_empty() { 0 } else { part.as_ptr().addr() - whole.as_ptr().addr() };
     start as u32..(start + part.len()) as u32
 }
 
 /// Decodes the head that `bytes` begin with. Use [`HeadSearch`] if it may arrive in pieces.
 #[must_use]
-pub fn decode_head<'a>(bytes: &'a [u8], limits: &HeadLimits) -> Decoded<RequestHead<'a>, HeadFault> {
+pub fn decode_head<'a>(bytes: &'a [u8], limits: &HeadLimits) -> Decoded<RequestHead<'a>, HeadError> {
     HeadSearch::default().decode(bytes, limits)
 }
 
@@ -171,19 +175,19 @@ enum HeadLines {
     Complete,
     Incomplete,
     /// The line at `line_start` is invalid.
-    Fault(HeadFault),
+    Fault(HeadError),
 }
 
 impl HeadSearch {
     /// Decodes the head that `bytes` begin with. Until it is complete, each call's input must extend the previous
     /// one's. After `Invalid`, the connection cannot be read further.
-    pub fn decode<'a>(&mut self, bytes: &'a [u8], limits: &HeadLimits) -> Decoded<RequestHead<'a>, HeadFault> {
+    pub fn decode<'a>(&mut self, bytes: &'a [u8], limits: &HeadLimits) -> Decoded<RequestHead<'a>, HeadError> {
         // Reject other protocols, usually TLS, at the first byte instead of waiting for a line.
         if bytes.first().is_some_and(|&b| !is_tchar(b) && b != b'\r' && b != b'\n') {
-            return Decoded::Invalid(HeadFault::Malformed("invalid HTTP method; this port expects plain HTTP"));
+            return Decoded::Invalid(HeadError::Malformed("invalid HTTP method; this port expects plain HTTP"));
         }
         let window = bytes.get(..limits.head_bytes_max).unwrap_or(bytes);
-        let fault = match self.search(window) {
+        let fault = match self.find_head_end(window) {
             HeadLines::Complete => {
                 let consumed = self.line_start;
                 let lines = window.get(self.start..consumed).unwrap_or_default();
@@ -195,11 +199,11 @@ impl HeadSearch {
             }
             HeadLines::Fault(fault) => Some(fault),
             HeadLines::Incomplete if window.len() < limits.head_bytes_max => None,
-            HeadLines::Incomplete if self.lines == 0 => Some(HeadFault::UriTooLong),
-            HeadLines::Incomplete => Some(HeadFault::HeadTooLarge),
+            HeadLines::Incomplete if self.lines == 0 => Some(HeadError::UriTooLong),
+            HeadLines::Incomplete => Some(HeadError::HeadTooLarge),
         };
         // Report the earliest error in the input, whether `check` or `search` found it.
-        match self.check(window).err().or(fault) {
+        match self.validate_new_lines(window).err().or(fault) {
             Some(fault) => Decoded::Invalid(fault),
             None => Decoded::Need,
         }
@@ -213,32 +217,32 @@ impl HeadSearch {
     }
 
     /// Scans line endings until the blank line, the end of `window` or an error.
-    fn search(&mut self, window: &[u8]) -> HeadLines {
+    fn find_head_end(&mut self, window: &[u8]) -> HeadLines {
         while let Some(found) = window.get(self.scanned..).and_then(|rest| memchr2(b'\r', b'\n', rest)) {
             self.scanned += found;
             if window.get(self.scanned) == Some(&b'\n') {
-                return HeadLines::Fault(HeadFault::Malformed("a request or header line ends in LF instead of CR LF"));
+                return HeadLines::Fault(HeadError::Malformed("a request or header line ends in LF instead of CR LF"));
             }
             match window.get(self.scanned + 1) {
                 None => return HeadLines::Incomplete,
                 Some(b'\n') => {}
-                Some(_) => return HeadLines::Fault(HeadFault::Malformed("the headers contain a CR without LF")),
+                Some(_) => return HeadLines::Fault(HeadError::Malformed("the headers contain a CR without LF")),
             }
             let next_line = self.scanned + 2;
             if self.line_start < self.scanned {
                 let first = window.get(self.line_start);
                 if self.lines > 0 && matches!(first, Some(b' ' | b'\t')) {
-                    return HeadLines::Fault(HeadFault::Malformed("a header line begins with whitespace"));
+                    return HeadLines::Fault(HeadError::Malformed("a header line begins with whitespace"));
                 }
                 if self.lines > HEADER_FIELDS_MAX {
-                    return HeadLines::Fault(HeadFault::TooManyFields);
+                    return HeadLines::Fault(HeadError::TooManyFields);
                 }
                 self.lines += 1;
             } else if self.lines > 0 {
                 self.line_start = next_line;
                 return HeadLines::Complete;
             } else if self.start > 0 {
-                return HeadLines::Fault(HeadFault::Malformed("more than one empty line before the request line"));
+                return HeadLines::Fault(HeadError::Malformed("more than one empty line before the request line"));
             } else {
                 self.start = next_line;
                 self.checked = next_line;
@@ -251,7 +255,7 @@ impl HeadSearch {
     }
 
     /// Validates the lines completed since the last call, so that an invalid line is rejected before the head ends.
-    fn check(&mut self, window: &[u8]) -> Result<(), HeadFault> {
+    fn validate_new_lines(&mut self, window: &[u8]) -> Result<(), HeadError> {
         debug_assert!(self.start <= self.checked && self.checked <= self.line_start && self.line_start <= self.scanned);
         let lines = window.get(self.checked..self.line_start).unwrap_or_default();
         if lines.is_empty() {
@@ -264,12 +268,12 @@ impl HeadSearch {
             httparse::parse_headers(lines, &mut [httparse::EMPTY_HEADER; HEADER_FIELDS_MAX]).map(drop)
         };
         self.checked = self.line_start;
-        result.map_err(|error| syntax_fault(error, lines))
+        result.map_err(|error| syntax_error(error, lines))
     }
 }
 
 /// Returns whether the target has a form that an origin server accepts (RFC 9112 §3.2).
-fn is_target(method: &str, target: &str) -> bool {
+fn is_valid_target(method: &str, target: &str) -> bool {
     let absolute = |scheme: &str| {
         target.get(..scheme.len()).is_some_and(|s| s.eq_ignore_ascii_case(scheme))
             && target.get(scheme.len()..).is_some_and(|rest| !rest.is_empty() && !rest.starts_with(['/', '?', '#']))
@@ -282,10 +286,10 @@ pub(super) fn is_tchar(b: u8) -> bool {
     b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b)
 }
 
-fn syntax_fault(error: httparse::Error, lines: &[u8]) -> HeadFault {
-    HeadFault::Malformed(match error {
-        httparse::Error::TooManyHeaders => return HeadFault::TooManyFields,
-        httparse::Error::Version if has_http_version(lines) => return HeadFault::Version,
+fn syntax_error(error: httparse::Error, lines: &[u8]) -> HeadError {
+    HeadError::Malformed(match error {
+        httparse::Error::TooManyHeaders => return HeadError::TooManyFields,
+        httparse::Error::Version if has_http_version(lines) => return HeadError::Version,
         httparse::Error::HeaderName => "a header line must begin with a valid name and a colon",
         httparse::Error::HeaderValue => "a header value contains a control character",
         httparse::Error::NewLine => "a request or header line does not end in CR LF",
@@ -320,10 +324,10 @@ mod tests {
     enum Outcome {
         Head { line: String, framing: Framing, keep_alive: bool, expect: (bool, bool), fields: String, consumed: usize },
         Need,
-        Fault(HeadFault),
+        Fault(HeadError),
     }
 
-    fn outcome(decoded: Decoded<RequestHead<'_>, HeadFault>) -> Outcome {
+    fn to_outcome(decoded: Decoded<RequestHead<'_>, HeadError>) -> Outcome {
         match decoded {
             Decoded::Done { value, consumed } => Outcome::Head {
                 line: format!("{} {} {:?}", value.method, value.target, value.version),
@@ -333,7 +337,7 @@ mod tests {
                 fields: value
                     .fields
                     .iter()
-                    .map(|field| field.each_ref().map(|range| String::from_utf8_lossy(value.part(range))))
+                    .map(|field| field.each_ref().map(|range| String::from_utf8_lossy(value.bytes_in_range(range))))
                     .map(|[name, value]| format!("{name}={value};"))
                     .collect(),
                 consumed,
@@ -343,31 +347,36 @@ mod tests {
         }
     }
 
-    fn in_one_piece(bytes: &[u8], limits: &HeadLimits) -> Outcome {
-        outcome(decode_head(bytes, limits))
+    fn decode_in_one_piece(bytes: &[u8], limits: &HeadLimits) -> Outcome {
+        to_outcome(decode_head(bytes, limits))
     }
 
     /// Decodes `bytes` in pieces that end at `cuts`, and returns the first definite outcome.
-    fn in_pieces(bytes: &[u8], cuts: impl IntoIterator<Item = usize>, limits: &HeadLimits) -> Outcome {
+    fn decode_in_pieces(bytes: &[u8], cuts: impl IntoIterator<Item = usize>, limits: &HeadLimits) -> Outcome {
         let mut search = HeadSearch::default();
         for cut in cuts {
-            match outcome(search.decode(&bytes[..cut], limits)) {
+            match to_outcome(search.decode(&bytes[..cut], limits)) {
                 Outcome::Need => {}
                 decided => return decided,
             }
         }
-        outcome(search.decode(bytes, limits))
+        to_outcome(search.decode(bytes, limits))
     }
 
     /// Decodes `bytes`, and checks that splitting the input gives the same outcome.
     fn decode(bytes: impl AsRef<[u8]>) -> Outcome {
         let bytes = bytes.as_ref();
-        let whole = in_one_piece(bytes, &LIMITS);
+        let whole = decode_in_one_piece(bytes, &LIMITS);
         for cut in 0..bytes.len() {
-            assert_eq!(in_pieces(bytes, [cut], &LIMITS), whole, "cut at {cut}: {:?}", String::from_utf8_lossy(bytes));
+            assert_eq!(
+                decode_in_pieces(bytes, [cut], &LIMITS),
+                whole,
+                "cut at {cut}: {:?}",
+                String::from_utf8_lossy(bytes)
+            );
         }
         assert_eq!(
-            in_pieces(bytes, 0..bytes.len(), &LIMITS),
+            decode_in_pieces(bytes, 0..bytes.len(), &LIMITS),
             whole,
             "byte by byte: {:?}",
             String::from_utf8_lossy(bytes)
@@ -376,11 +385,11 @@ mod tests {
     }
 
     fn is_malformed(bytes: impl AsRef<[u8]>) -> bool {
-        matches!(decode(bytes), Outcome::Fault(HeadFault::Malformed(_)))
+        matches!(decode(bytes), Outcome::Fault(HeadError::Malformed(_)))
     }
 
     #[test]
-    fn a_head_yields_its_parts_and_leaves_what_follows() {
+    fn head_is_parsed_and_following_bytes_are_not_consumed() {
         let bytes =
             b"POST /events?x=%20 HTTP/1.1\r\nHost: a\r\nContent-Length:  5 \t\r\nX-Empty:\r\nx-b: \xe9\r\n\r\nhello";
         let Decoded::Done { value: head, consumed } = decode_head(bytes, &LIMITS) else {
@@ -397,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_fields_keep_their_order() {
+    fn repeated_headers_keep_their_order() {
         let head = RequestHead::decode_whole(b"GET / HTTP/1.1\r\nHost: a\r\nX: 1\r\nx: 2\r\n\r\n").unwrap();
         assert_eq!(head.fields_named("X").collect::<Vec<_>>(), [b"1", b"2"]);
         assert_eq!(head.field("x"), Some(&b"1"[..]));
@@ -483,11 +492,11 @@ mod tests {
         for version in ["HTTP/0.9", "HTTP/1.2", "HTTP/2.0", "HTTP/2", "HTTP/3", "HTTP/11.1"] {
             assert_eq!(
                 decode(format!("GET / {version}\r\nHost: a\r\n\r\n")),
-                Outcome::Fault(HeadFault::Version),
+                Outcome::Fault(HeadError::Version),
                 "{version}"
             );
         }
-        assert_eq!(decode("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), Outcome::Fault(HeadFault::Version));
+        assert_eq!(decode("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), Outcome::Fault(HeadError::Version));
     }
 
     #[test]
@@ -513,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn field_lines_are_well_formed() {
+    fn malformed_header_lines_are_rejected() {
         // RFC 9112 §5.1 (white space before the colon), §5.2 (folding), RFC 9110 §5.5 (values), §5.6.2 (names)
         for line in [
             "Transfer-Encoding : chunked",
@@ -554,42 +563,42 @@ mod tests {
         ] {
             assert!(is_malformed(bytes), "{bytes:?}");
         }
-        assert_eq!(decode("GET / HTTP/2.0\r\n"), Outcome::Fault(HeadFault::Version));
+        assert_eq!(decode("GET / HTTP/2.0\r\n"), Outcome::Fault(HeadError::Version));
         assert_eq!(decode("GET / HTTP/1.1\r\nHost: a\r\n"), Outcome::Need);
     }
 
     #[test]
-    fn the_size_of_a_head_is_bounded() {
+    fn head_size_is_limited() {
         let head = |padding: usize| format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(padding));
         let padding = LIMITS.head_bytes_max - head(0).len();
         assert!(matches!(decode(head(padding)), Outcome::Head { .. }), "a head at the limit should be accepted");
         assert_eq!(
             decode(head(padding + 1)),
-            Outcome::Fault(HeadFault::HeadTooLarge),
+            Outcome::Fault(HeadError::HeadTooLarge),
             "a head over the limit should be refused"
         );
-        assert_eq!(decode(&head(padding + 1)[..LIMITS.head_bytes_max]), Outcome::Fault(HeadFault::HeadTooLarge));
+        assert_eq!(decode(&head(padding + 1)[..LIMITS.head_bytes_max]), Outcome::Fault(HeadError::HeadTooLarge));
         assert_eq!(decode(&head(padding + 1)[..LIMITS.head_bytes_max - 1]), Outcome::Need);
 
         let line = |padding: usize| format!("GET /{} HTTP/1.1\r\n", "x".repeat(padding));
         let padding = LIMITS.head_bytes_max - line(0).len();
-        assert_eq!(decode(line(padding)), Outcome::Fault(HeadFault::HeadTooLarge), "a line that fills the head");
-        assert_eq!(decode(line(padding + 1)), Outcome::Fault(HeadFault::UriTooLong));
-        assert_eq!(decode("x".repeat(LIMITS.head_bytes_max)), Outcome::Fault(HeadFault::UriTooLong));
+        assert_eq!(decode(line(padding)), Outcome::Fault(HeadError::HeadTooLarge), "a line that fills the head");
+        assert_eq!(decode(line(padding + 1)), Outcome::Fault(HeadError::UriTooLong));
+        assert_eq!(decode("x".repeat(LIMITS.head_bytes_max)), Outcome::Fault(HeadError::UriTooLong));
     }
 
     #[test]
-    fn the_number_of_fields_is_bounded() {
+    fn header_count_is_limited() {
         let limits = HeadLimits { head_bytes_max: 4096 };
         let head = |fields: usize| format!("GET / HTTP/1.0\r\n{}\r\n", "X: a\r\n".repeat(fields));
-        assert!(matches!(in_one_piece(head(HEADER_FIELDS_MAX).as_bytes(), &limits), Outcome::Head { .. }));
+        assert!(matches!(decode_in_one_piece(head(HEADER_FIELDS_MAX).as_bytes(), &limits), Outcome::Head { .. }));
         let over = head(HEADER_FIELDS_MAX + 1);
-        assert_eq!(in_one_piece(over.as_bytes(), &limits), Outcome::Fault(HeadFault::TooManyFields));
-        assert_eq!(in_pieces(over.as_bytes(), 0..over.len(), &limits), Outcome::Fault(HeadFault::TooManyFields));
+        assert_eq!(decode_in_one_piece(over.as_bytes(), &limits), Outcome::Fault(HeadError::TooManyFields));
+        assert_eq!(decode_in_pieces(over.as_bytes(), 0..over.len(), &limits), Outcome::Fault(HeadError::TooManyFields));
     }
 
     /// Generates fragments of valid and invalid heads.
-    fn piece() -> impl Strategy<Value = Vec<u8>> {
+    fn arbitrary_head_fragment() -> impl Strategy<Value = Vec<u8>> {
         const WORDS: [&[u8]; 12] = [
             b"GET / HTTP/1.1\r\nHost: a\r\n",
             b"POST /x HTTP/1.0\r\n",
@@ -613,7 +622,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_input_decodes_the_same_however_it_is_split(pieces in proptest::collection::vec(piece(), 0..10)) {
+        fn any_input_decodes_the_same_however_it_is_split(pieces in proptest::collection::vec(arbitrary_head_fragment(), 0..10)) {
             decode(pieces.concat());
         }
     }

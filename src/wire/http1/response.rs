@@ -12,7 +12,7 @@ use memchr::memchr3;
 use super::date::Date;
 use super::status;
 use crate::wire::digits::push_decimal;
-use crate::wire::http1::fault::Version;
+use crate::wire::http1::head_error::Version;
 
 /// The properties of a request that affect how its response is encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub fn encode_response(out: &mut Vec<u8>, to: ReplyTo, date: Date, status: u16, 
     out.reserve(256 + content.len());
     encode_status_line(out, status);
     encode_date(out, date);
-    encode_fields(out, fields);
+    encode_headers(out, fields);
     if has_content {
         out.extend_from_slice(b"Content-Length: ");
         push_decimal(out, content.len() as u64);
@@ -42,7 +42,7 @@ pub fn encode_response(out: &mut Vec<u8>, to: ReplyTo, date: Date, status: u16, 
     }
     // RFC 9110 §7.8: a sender of `Upgrade` must also list it in `Connection`.
     let upgrade = fields.into_iter().flatten().any(|(name, _)| name.eq_ignore_ascii_case("upgrade"));
-    encode_connection(out, to, upgrade);
+    encode_connection_header(out, to, upgrade);
     out.extend_from_slice(b"\r\n");
     if has_content && !to.head {
         out.extend_from_slice(content);
@@ -59,12 +59,12 @@ pub fn encode_interim_continue(out: &mut Vec<u8>) {
 pub fn encode_event_stream_head(out: &mut Vec<u8>, to: ReplyTo, date: Date, fields: [&[Field]; 2]) {
     encode_status_line(out, 200);
     encode_date(out, date);
-    encode_fields(out, fields);
+    encode_headers(out, fields);
     match to.version {
         Version::Http11 => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
         Version::Http10 => {}
     }
-    encode_connection(out, ReplyTo { keep_alive: to.keep_alive && to.version == Version::Http11, ..to }, false);
+    encode_connection_header(out, ReplyTo { keep_alive: to.keep_alive && to.version == Version::Http11, ..to }, false);
     out.extend_from_slice(b"\r\n");
 }
 
@@ -73,9 +73,9 @@ pub fn encode_switch_to_websocket(out: &mut Vec<u8>, accept: &[u8; 28], date: Da
     encode_status_line(out, 101);
     encode_date(out, date);
     out.extend_from_slice(b"Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: ");
-    push_value(out, accept);
+    push_header_value(out, accept);
     out.extend_from_slice(b"\r\n");
-    encode_fields(out, [fields, &[]]);
+    encode_headers(out, [fields, &[]]);
     out.extend_from_slice(b"\r\n");
 }
 
@@ -93,16 +93,16 @@ fn encode_date(out: &mut Vec<u8>, date: Date) {
     out.extend_from_slice(b"\r\n");
 }
 
-fn encode_fields(out: &mut Vec<u8>, fields: [&[Field]; 2]) {
+fn encode_headers(out: &mut Vec<u8>, fields: [&[Field]; 2]) {
     for (name, value) in fields.into_iter().flatten() {
         out.extend_from_slice(name.as_bytes());
         out.extend_from_slice(b": ");
-        push_value(out, value.as_bytes());
+        push_header_value(out, value.as_bytes());
         out.extend_from_slice(b"\r\n");
     }
 }
 
-fn encode_connection(out: &mut Vec<u8>, to: ReplyTo, upgrade: bool) {
+fn encode_connection_header(out: &mut Vec<u8>, to: ReplyTo, upgrade: bool) {
     out.extend_from_slice(match (to.keep_alive, to.version, upgrade) {
         (true, Version::Http11, false) => b"".as_slice(),
         (true, Version::Http11, true) => b"Connection: Upgrade\r\n",
@@ -113,7 +113,7 @@ fn encode_connection(out: &mut Vec<u8>, to: ReplyTo, upgrade: bool) {
 }
 
 /// Appends a header value, replacing CR, LF and NUL with spaces to prevent header injection.
-fn push_value(out: &mut Vec<u8>, value: &[u8]) {
+fn push_header_value(out: &mut Vec<u8>, value: &[u8]) {
     let start = out.len();
     out.extend_from_slice(value);
     if memchr3(b'\r', b'\n', 0, value).is_some() {
@@ -133,41 +133,41 @@ mod tests {
     /// The first header of every final response.
     const DATE: &str = "Date: Sun, 06 Nov 1994 08:49:37 GMT\r\n";
 
-    fn date() -> Date {
+    fn test_date() -> Date {
         Date::at(std::time::UNIX_EPOCH + std::time::Duration::from_secs(784_111_777))
     }
 
     /// Returns the encoded response without its `Date`, which must follow the status line.
-    fn dated(write: impl FnOnce(&mut Vec<u8>)) -> String {
-        let text = written(write);
+    fn encode_and_strip_date(write: impl FnOnce(&mut Vec<u8>)) -> String {
+        let text = encode_to_string(write);
         let (status_line, rest) = text.split_once("\r\n").unwrap();
         format!("{status_line}\r\n{}", rest.strip_prefix(DATE).unwrap())
     }
 
-    fn written(write: impl FnOnce(&mut Vec<u8>)) -> String {
+    fn encode_to_string(write: impl FnOnce(&mut Vec<u8>)) -> String {
         let mut out = Vec::new();
         write(&mut out);
         String::from_utf8(out).unwrap()
     }
 
-    fn response(to: ReplyTo, status: u16, fields: &[Field], content: &[u8]) -> String {
-        dated(|out| encode_response(out, to, date(), status, [&[], fields], content))
+    fn encoded_response(to: ReplyTo, status: u16, fields: &[Field], content: &[u8]) -> String {
+        encode_and_strip_date(|out| encode_response(out, to, test_date(), status, [&[], fields], content))
     }
 
     #[test]
     fn response_has_content_length() {
         assert_eq!(
-            response(KEPT, 202, &[JSON], br#"{"accepted":1}"#),
+            encoded_response(KEPT, 202, &[JSON], br#"{"accepted":1}"#),
             "HTTP/1.1 202 Accepted\r\nContent-Type: application/json\r\nContent-Length: 14\r\n\r\n{\"accepted\":1}"
         );
-        assert_eq!(response(KEPT, 404, &[], b""), "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
+        assert_eq!(encoded_response(KEPT, 404, &[], b""), "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
     }
 
     #[test]
     fn response_to_head_omits_the_body() {
         // RFC 9110 §9.3.2
         assert_eq!(
-            response(ReplyTo { head: true, ..KEPT }, 200, &[], b"0123456789"),
+            encoded_response(ReplyTo { head: true, ..KEPT }, 200, &[], b"0123456789"),
             "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n"
         );
     }
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn a_response_without_content_has_no_length() {
         // RFC 9110 §8.6
-        assert_eq!(response(KEPT, 204, &[], b"not sent"), "HTTP/1.1 204 No Content\r\n\r\n");
+        assert_eq!(encoded_response(KEPT, 204, &[], b"not sent"), "HTTP/1.1 204 No Content\r\n\r\n");
     }
 
     #[test]
@@ -190,7 +190,7 @@ mod tests {
             (Version::Http11, true, std::slice::from_ref(&upgrade), "Connection: Upgrade\r\n"),
             (Version::Http11, false, std::slice::from_ref(&upgrade), "Connection: Upgrade, close\r\n"),
         ] {
-            let text = response(ReplyTo { version, keep_alive, head: false }, 426, fields, b"");
+            let text = encoded_response(ReplyTo { version, keep_alive, head: false }, 426, fields, b"");
             let connection: String = text.split_inclusive('\n').filter(|line| line.starts_with("Connection")).collect();
             assert_eq!(connection, expected, "{version:?} {keep_alive} {fields:?}");
         }
@@ -200,16 +200,21 @@ mod tests {
     fn header_value_cannot_inject_headers() {
         let hostile: Field = ("Allow", "GET\r\nX-Injected: 1\0\n\r\n".into());
         assert_eq!(
-            response(KEPT, 405, &[hostile], b""),
+            encoded_response(KEPT, 405, &[hostile], b""),
             "HTTP/1.1 405 Method Not Allowed\r\nAllow: GET  X-Injected: 1    \r\nContent-Length: 0\r\n\r\n"
         );
     }
 
     #[test]
     fn statuses_100_and_101_have_no_body() {
-        assert_eq!(written(encode_interim_continue), "HTTP/1.1 100 Continue\r\n\r\n");
+        assert_eq!(encode_to_string(encode_interim_continue), "HTTP/1.1 100 Continue\r\n\r\n");
         assert_eq!(
-            dated(|out| encode_switch_to_websocket(out, b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", date(), &[("X", "y".into())])),
+            encode_and_strip_date(|out| encode_switch_to_websocket(
+                out,
+                b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo=",
+                test_date(),
+                &[("X", "y".into())]
+            )),
             "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\nX: y\r\n\r\n"
         );
@@ -218,8 +223,8 @@ mod tests {
     #[test]
     fn an_event_stream_is_chunked_or_lasts_until_close() {
         let head = |version, keep_alive| {
-            dated(|out| {
-                encode_event_stream_head(out, ReplyTo { version, keep_alive, head: false }, date(), [&[], &[JSON]])
+            encode_and_strip_date(|out| {
+                encode_event_stream_head(out, ReplyTo { version, keep_alive, head: false }, test_date(), [&[], &[JSON]])
             })
         };
         const START: &str = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n";
@@ -237,6 +242,6 @@ mod tests {
         {
             assert!(!status::reason(code).is_empty(), "{code}");
         }
-        assert_eq!(response(KEPT, 299, &[], b""), "HTTP/1.1 299 \r\nContent-Length: 0\r\n\r\n", "RFC 9112 §4");
+        assert_eq!(encoded_response(KEPT, 299, &[], b""), "HTTP/1.1 299 \r\nContent-Length: 0\r\n\r\n", "RFC 9112 §4");
     }
 }

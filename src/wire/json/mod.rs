@@ -14,12 +14,13 @@ mod text;
 use std::ops::Range;
 
 pub use object::{ObjectWriter, array};
-pub use scan::{Document, JsonFault, JsonFaultKind, MemberSpan, SlicedScan, scan, scan_members};
+pub use scan::{Document, JsonError, JsonErrorKind, MemberSpan, SlicedScan, scan, scan_members};
 pub use text::{
     LoneSurrogate, ValueWalk, compact, compact_some, has_line_break, integer, quoted, skip_white_space, string_end,
     unescape, unescape_into, write_number, write_string,
 };
 
+pub use crate::wire::compat::json::*;
 use text::value_end;
 
 /// The type of a JSON value.
@@ -44,7 +45,7 @@ pub enum Kind {
 impl Kind {
     /// Returns the type of a value that begins with the byte `first`, if any can.
     #[must_use]
-    pub fn of(first: u8) -> Option<Self> {
+    pub fn from_first_byte(first: u8) -> Option<Self> {
         Some(match first {
             b'{' => Self::Object,
             b'[' => Self::Array,
@@ -72,7 +73,7 @@ pub struct Value<'a> {
 /// Returns the value at offset `start` of validated text.
 #[must_use]
 pub fn value_at(text: &str, start: usize) -> Option<Value<'_>> {
-    let kind = Kind::of(*text.as_bytes().get(start)?)?;
+    let kind = Kind::from_first_byte(*text.as_bytes().get(start)?)?;
     let end = value_end(text.as_bytes(), start)?;
     Some(Value { kind, text: text.get(start..end)?, start })
 }
@@ -94,7 +95,7 @@ impl<'a> Value<'a> {
     }
 
     /// Returns a number or a numeric string, rounded down and clamped to 64 bits.
-    pub(crate) fn floor(self) -> Option<i64> {
+    pub(crate) fn to_i64_floor(self) -> Option<i64> {
         let number = self.raw_string().unwrap_or(self.text);
         let rounded = || number.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| value.floor() as i64);
         integer(number).or_else(rounded)
@@ -103,13 +104,13 @@ impl<'a> Value<'a> {
     /// Iterates over an object's members in source order, including duplicates. Empty for any other type.
     #[must_use]
     pub fn members(&self) -> Members<'a> {
-        Members { walk: Walk::inside(self, Kind::Object) }
+        Members { walk: ContainerCursor::new(self, Kind::Object) }
     }
 
     /// Iterates over an array's elements. Empty for any other type.
     #[must_use]
     pub fn elements(&self) -> Elements<'a> {
-        Elements { walk: Walk::inside(self, Kind::Array) }
+        Elements { walk: ContainerCursor::new(self, Kind::Array) }
     }
 }
 
@@ -135,7 +136,7 @@ impl Member<'_> {
 /// Iterator of [`Value::members`].
 #[derive(Debug, Clone)]
 pub struct Members<'a> {
-    walk: Walk<'a>,
+    walk: ContainerCursor<'a>,
 }
 
 impl<'a> Iterator for Members<'a> {
@@ -143,12 +144,12 @@ impl<'a> Iterator for Members<'a> {
 
     fn next(&mut self) -> Option<Member<'a>> {
         let walk = &mut self.walk;
-        walk.separator()?;
+        walk.skip_separator()?;
         let name_start = walk.at + 1;
         let name_end = string_end(walk.text.as_bytes(), name_start)?;
         let name = walk.text.get(name_start..name_end - 1)?;
         walk.at = skip_white_space(walk.text.as_bytes(), name_end) + 1;
-        let value = walk.value()?;
+        let value = walk.next_value()?;
         Some(Member { name, name_start: walk.origin + name_start, value })
     }
 }
@@ -156,21 +157,21 @@ impl<'a> Iterator for Members<'a> {
 /// Iterator of [`Value::elements`].
 #[derive(Debug, Clone)]
 pub struct Elements<'a> {
-    walk: Walk<'a>,
+    walk: ContainerCursor<'a>,
 }
 
 impl<'a> Iterator for Elements<'a> {
     type Item = Value<'a>;
 
     fn next(&mut self) -> Option<Value<'a>> {
-        self.walk.separator()?;
-        self.walk.value()
+        self.walk.skip_separator()?;
+        self.walk.next_value()
     }
 }
 
 /// A position inside a container's text.
 #[derive(Debug, Clone)]
-struct Walk<'a> {
+struct ContainerCursor<'a> {
     /// The container's text, or empty if the value has the wrong type.
     text: &'a str,
     /// The container's offset in the source.
@@ -179,14 +180,14 @@ struct Walk<'a> {
     at: usize,
 }
 
-impl<'a> Walk<'a> {
-    fn inside(value: &Value<'a>, kind: Kind) -> Self {
+impl<'a> ContainerCursor<'a> {
+    fn new(value: &Value<'a>, kind: Kind) -> Self {
         let text = if value.kind == kind { value.text } else { "" };
         Self { text, origin: value.start, at: 0 }
     }
 
     /// Skips the opening bracket or a comma, and any whitespace. Returns `None` at the closing bracket.
-    fn separator(&mut self) -> Option<()> {
+    fn skip_separator(&mut self) -> Option<()> {
         let bytes = self.text.as_bytes();
         self.at = skip_white_space(bytes, self.at);
         if !matches!(bytes.get(self.at)?, b'{' | b'[' | b',') {
@@ -197,10 +198,10 @@ impl<'a> Walk<'a> {
     }
 
     /// Returns the next value, and advances past it.
-    fn value(&mut self) -> Option<Value<'a>> {
+    fn next_value(&mut self) -> Option<Value<'a>> {
         let bytes = self.text.as_bytes();
         let start = skip_white_space(bytes, self.at);
-        let kind = Kind::of(*bytes.get(start)?)?;
+        let kind = Kind::from_first_byte(*bytes.get(start)?)?;
         let end = value_end(bytes, start)?;
         self.at = end;
         Some(Value { kind, text: self.text.get(start..end)?, start: self.origin + start })
@@ -211,7 +212,7 @@ impl<'a> Walk<'a> {
 mod tests {
     use super::*;
 
-    fn names(text: &str) -> Vec<(&str, &str)> {
+    fn member_pairs(text: &str) -> Vec<(&str, &str)> {
         let document = scan(text.as_bytes()).unwrap();
         document.root.members().map(|m| (m.name, m.value.text)).collect()
     }
@@ -219,12 +220,12 @@ mod tests {
     #[test]
     fn members_come_in_order_with_their_exact_text() {
         assert_eq!(
-            names(" { \"a\" : [1, {\"]\":2}] ,\"b\\u0041\":\"x\\\"}\", \"a\":-1.5e+3 , \"\":{} } "),
+            member_pairs(" { \"a\" : [1, {\"]\":2}] ,\"b\\u0041\":\"x\\\"}\", \"a\":-1.5e+3 , \"\":{} } "),
             [("a", "[1, {\"]\":2}]"), ("b\\u0041", "\"x\\\"}\""), ("a", "-1.5e+3"), ("", "{}")]
         );
-        assert_eq!(names("{}"), []);
-        assert_eq!(names("{ }"), []);
-        assert_eq!(names("[1]"), [], "an array has no members");
+        assert_eq!(member_pairs("{}"), []);
+        assert_eq!(member_pairs("{ }"), []);
+        assert_eq!(member_pairs("[1]"), [], "an array has no members");
     }
 
     #[test]

@@ -16,7 +16,7 @@ impl<'a> Value<'a> {
 
     /// Returns the first member named `name`, unless it is null.
     #[must_use]
-    pub fn present(self, name: &str) -> Option<Self> {
+    pub fn non_null_member(self, name: &str) -> Option<Self> {
         self.member(name).filter(|value| value.kind != Kind::Null)
     }
 
@@ -53,7 +53,7 @@ impl ObjectWriter {
         Self(out)
     }
 
-    fn name(&mut self, name: &str) {
+    fn write_member_name(&mut self, name: &str) {
         if self.0.len() > 1 {
             self.0.push(b',');
         }
@@ -63,7 +63,7 @@ impl ObjectWriter {
 
     /// Adds a string member.
     pub fn string(&mut self, name: &str, value: &str) {
-        self.name(name);
+        self.write_member_name(name);
         write_string(&mut self.0, value);
     }
 
@@ -84,13 +84,13 @@ impl ObjectWriter {
 
     /// Adds an integer member.
     pub fn number(&mut self, name: &str, value: u64) {
-        self.name(name);
+        self.write_member_name(name);
         push_decimal(&mut self.0, value);
     }
 
     /// Adds a member whose value is valid serialized JSON, or its beginning (see [`ObjectWriter::unfinished`]).
     pub fn raw(&mut self, name: &str, value: &[u8]) {
-        self.name(name);
+        self.write_member_name(name);
         self.0.extend_from_slice(value);
     }
 
@@ -129,13 +129,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_found_by_their_unescaped_name_the_first_counts() {
+    fn member_lookup_unescapes_names_and_returns_the_first_match() {
         let document = scan(br#"{"a":1,"\u0061":2,"n":null,"n":3,"s":"x\ny","\ud800":4,"l":"\ud800"}"#).unwrap();
         let text = |value: Option<Value<'_>>| value.map(|value| value.text.to_owned());
         assert_eq!(text(document.root.member("a")).as_deref(), Some("1"));
         assert_eq!(text(document.root.member("n")).as_deref(), Some("null"));
-        assert_eq!(text(document.root.present("n")), None, "the first member with this name is null");
-        assert_eq!(text(document.root.present("a")).as_deref(), Some("1"));
+        assert_eq!(text(document.root.non_null_member("n")), None, "the first member with this name is null");
+        assert_eq!(text(document.root.non_null_member("a")).as_deref(), Some("1"));
         assert_eq!(text(document.root.member("b")), None);
         assert_eq!(document.root.member("s").and_then(Value::string).as_deref(), Some("x\ny"));
         assert_eq!(document.root.member("l").and_then(Value::string), None, "a lone surrogate");

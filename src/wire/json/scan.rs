@@ -13,7 +13,7 @@ use std::fmt;
 
 pub use sliced::SlicedScan;
 
-use super::text::{skip_plain, skip_white_space};
+use super::text::{skip_plain_string_bytes, skip_white_space};
 use super::{Kind, Value};
 use crate::limits::JSON_DEPTH_MAX;
 
@@ -29,16 +29,16 @@ pub struct Document<'a> {
 
 /// A JSON validation error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct JsonFault {
+pub struct JsonError {
     /// The cause.
-    pub kind: JsonFaultKind,
+    pub kind: JsonErrorKind,
     /// The byte offset in the text.
     pub at: usize,
 }
 
-/// The cause of a [`JsonFault`].
+/// The cause of a [`JsonError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JsonFaultKind {
+pub enum JsonErrorKind {
     /// The text is empty or only whitespace.
     Empty,
     /// A byte order mark (U+FEFF) outside a string.
@@ -57,25 +57,25 @@ pub enum JsonFaultKind {
     TooLong,
 }
 
-impl fmt::Display for JsonFault {
+impl fmt::Display for JsonError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let at = self.at;
         match self.kind {
-            JsonFaultKind::Empty => f.write_str("no JSON value"),
-            JsonFaultKind::ByteOrderMark => write!(f, "unexpected byte order mark at byte {at}"),
-            JsonFaultKind::Nul => write!(f, "NUL byte at byte {at}"),
-            JsonFaultKind::InvalidUtf8 => write!(f, "invalid UTF-8 at byte {at}"),
-            JsonFaultKind::TooDeep => {
+            JsonErrorKind::Empty => f.write_str("no JSON value"),
+            JsonErrorKind::ByteOrderMark => write!(f, "unexpected byte order mark at byte {at}"),
+            JsonErrorKind::Nul => write!(f, "NUL byte at byte {at}"),
+            JsonErrorKind::InvalidUtf8 => write!(f, "invalid UTF-8 at byte {at}"),
+            JsonErrorKind::TooDeep => {
                 write!(f, "nesting deeper than {JSON_DEPTH_MAX} at byte {at}")
             }
-            JsonFaultKind::Syntax(rule) => write!(f, "{rule} at byte {at}"),
-            JsonFaultKind::Trailing => write!(f, "unexpected data after the JSON value at byte {at}"),
-            JsonFaultKind::TooLong => write!(f, "the JSON text is longer than {} bytes", u32::MAX),
+            JsonErrorKind::Syntax(rule) => write!(f, "{rule} at byte {at}"),
+            JsonErrorKind::Trailing => write!(f, "unexpected data after the JSON value at byte {at}"),
+            JsonErrorKind::TooLong => write!(f, "the JSON text is longer than {} bytes", u32::MAX),
         }
     }
 }
 
-impl std::error::Error for JsonFault {}
+impl std::error::Error for JsonError {}
 
 /// The byte offsets of a top-level object member, recorded during validation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub struct MemberSpan {
 ///
 /// # Errors
 /// Returns the first error, except that invalid UTF-8 takes precedence over syntax errors.
-pub fn scan(text: &[u8]) -> Result<Document<'_>, JsonFault> {
+pub fn scan(text: &[u8]) -> Result<Document<'_>, JsonError> {
     scan_members(text, |_| {})
 }
 
@@ -110,21 +110,21 @@ pub fn scan(text: &[u8]) -> Result<Document<'_>, JsonFault> {
 /// As for [`scan()`]. `on_member` may already have been called.
 // A real call adds 3 % to the instructions for a large event, and the compiler does not inline it reliably.
 #[inline(always)]
-pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Document<'_>, JsonFault> {
+pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Document<'_>, JsonError> {
     if u32::try_from(text.len()).is_err() {
-        return Err(JsonFault { kind: JsonFaultKind::TooLong, at: u32::MAX as usize });
+        return Err(JsonError { kind: JsonErrorKind::TooLong, at: u32::MAX as usize });
     }
     let utf8 = match simdutf8::basic::from_utf8(text) {
         Ok(utf8) => utf8,
-        Err(_) => return Err(invalid_utf8(text)),
+        Err(_) => return Err(locate_utf8_error(text)),
     };
     let mut scanner =
         Scanner::<_, false> { bytes: text, place: ScanPosition::BEGINNING, on_member, slice: ScanSlice::default() };
-    let (kind, start, end) = match scanner.document() {
+    let (kind, start, end) = match scanner.scan_document() {
         Ok(document) => document,
-        Err(Halt::Fault(fault)) => return Err(fault),
+        Err(ScanStop::Fault(fault)) => return Err(fault),
         // Unreachable: only a sliced scan pauses.
-        Err(Halt::Pause) => return Err(scanner.fault_at(JsonFaultKind::Empty)),
+        Err(ScanStop::Pause) => return Err(scanner.error_at_position(JsonErrorKind::Empty)),
     };
     // Both ends are next to ASCII bytes, so they are character boundaries.
     let text = utf8.get(start..end).unwrap_or_default();
@@ -133,9 +133,9 @@ pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Do
 
 /// Locates invalid UTF-8 with a slower second pass.
 #[cold]
-fn invalid_utf8(text: &[u8]) -> JsonFault {
+fn locate_utf8_error(text: &[u8]) -> JsonError {
     let at = std::str::from_utf8(text).err().map_or(0, |fault| fault.valid_up_to());
-    JsonFault { kind: JsonFaultKind::InvalidUtf8, at }
+    JsonError { kind: JsonErrorKind::InvalidUtf8, at }
 }
 
 const NO_MEMBER: MemberSpan = MemberSpan {
@@ -149,8 +149,8 @@ const NO_MEMBER: MemberSpan = MemberSpan {
 };
 
 /// Why a scanner stops.
-enum Halt {
-    Fault(JsonFault),
+enum ScanStop {
+    Fault(JsonError),
     /// The slice is exhausted. The scan will resume from the last token boundary.
     Pause,
 }
@@ -184,67 +184,67 @@ struct Scanner<'a, F, const SLICED: bool> {
 impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     /// Scans one value and its surrounding whitespace. Returns the value's type, start and end.
     #[inline(always)]
-    fn document(&mut self) -> Result<(Kind, usize, usize), Halt> {
-        let (kind, start) = self.begin()?;
-        while self.value()? || self.after_value()? {}
+    fn scan_document(&mut self) -> Result<(Kind, usize, usize), ScanStop> {
+        let (kind, start) = self.skip_to_root_value()?;
+        while self.scan_value()? || self.close_ended_containers()? {}
         let end = self.place.at;
-        self.end()?;
+        self.expect_end_of_input()?;
         Ok((kind, start, end))
     }
 
     /// Skips to the top-level value. Returns its type and offset.
     #[inline(always)]
-    fn begin(&mut self) -> Result<(Kind, usize), Halt> {
+    fn skip_to_root_value(&mut self) -> Result<(Kind, usize), ScanStop> {
         self.skip_white_space()?;
         if self.place.at == self.bytes.len() {
-            return Err(self.fault(JsonFaultKind::Empty));
+            return Err(self.stop_with_error(JsonErrorKind::Empty));
         }
-        Ok((Kind::of(self.peek()).unwrap_or(Kind::Null), self.place.at))
+        Ok((Kind::from_first_byte(self.peek()).unwrap_or(Kind::Null), self.place.at))
     }
 
     /// Checks that only whitespace remains.
     #[inline(always)]
-    fn end(&mut self) -> Result<(), Halt> {
+    fn expect_end_of_input(&mut self) -> Result<(), ScanStop> {
         self.skip_white_space()?;
         match self.bytes.get(self.place.at) {
             None => Ok(()),
-            Some(0) => Err(self.fault(JsonFaultKind::Nul)),
-            Some(_) => Err(self.fault(JsonFaultKind::Trailing)),
+            Some(0) => Err(self.stop_with_error(JsonErrorKind::Nul)),
+            Some(_) => Err(self.stop_with_error(JsonErrorKind::Trailing)),
         }
     }
 
     /// Scans a scalar or an empty container, or enters a container. Returns whether a value comes next.
     #[inline(always)]
-    fn value(&mut self) -> Result<bool, Halt> {
+    fn scan_value(&mut self) -> Result<bool, ScanStop> {
         let first = self.peek();
         if self.place.depth == 1 {
             self.place.member.value_start = self.place.at as u32;
-            self.place.member.kind = Kind::of(first).unwrap_or(Kind::Null);
+            self.place.member.kind = Kind::from_first_byte(first).unwrap_or(Kind::Null);
             self.place.member.value_escaped = false;
         }
         match first {
             b'"' => {
-                let escaped = self.string()?;
+                let escaped = self.scan_string()?;
                 if self.place.depth == 1 {
                     self.place.member.value_escaped = escaped;
                 }
             }
-            b'-' | b'0'..=b'9' => self.number()?,
-            b'{' => return self.open(b'}'),
-            b'[' => return self.open(b']'),
-            b't' => self.literal(b"true")?,
-            b'f' => self.literal(b"false")?,
-            b'n' => self.literal(b"null")?,
-            _ => return Err(self.unexpected("expected a value")),
+            b'-' | b'0'..=b'9' => self.scan_number()?,
+            b'{' => return self.enter_container(b'}'),
+            b'[' => return self.enter_container(b']'),
+            b't' => self.scan_literal(b"true")?,
+            b'f' => self.scan_literal(b"false")?,
+            b'n' => self.scan_literal(b"null")?,
+            _ => return Err(self.unexpected_byte_error("expected a value")),
         }
         Ok(false)
     }
 
     /// Enters a container, or skips it if it is empty. Returns whether a value comes next.
     #[inline(always)]
-    fn open(&mut self, close: u8) -> Result<bool, Halt> {
+    fn enter_container(&mut self, close: u8) -> Result<bool, ScanStop> {
         if self.place.depth == JSON_DEPTH_MAX {
-            return Err(self.fault(JsonFaultKind::TooDeep));
+            return Err(self.stop_with_error(JsonErrorKind::TooDeep));
         }
         self.place.at += 1;
         self.skip_white_space()?;
@@ -256,17 +256,17 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         let object = close == b'}';
         self.place.objects = self.place.objects << 1 | u128::from(object);
         if object {
-            self.name("expected a member name or `}`")?;
+            self.scan_member_name("expected a member name or `}`")?;
         }
         Ok(true)
     }
 
     /// Closes every container that ends after a value. Returns whether a value comes next.
     #[inline(always)]
-    fn after_value(&mut self) -> Result<bool, Halt> {
+    fn close_ended_containers(&mut self) -> Result<bool, ScanStop> {
         while self.place.depth > 0 {
             self.report_member();
-            if self.separator()? {
+            if self.scan_separator()? {
                 return Ok(true);
             }
         }
@@ -284,7 +284,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
 
     /// Scans a comma and any member name after it, or a closing bracket. Returns whether a value comes next.
     #[inline(always)]
-    fn separator(&mut self) -> Result<bool, Halt> {
+    fn scan_separator(&mut self) -> Result<bool, ScanStop> {
         let object = self.place.objects & 1 == 1;
         self.skip_white_space()?;
         match (self.peek(), object) {
@@ -292,7 +292,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
                 self.place.at += 1;
                 self.skip_white_space()?;
                 if object {
-                    self.name("expected a member name")?;
+                    self.scan_member_name("expected a member name")?;
                 }
                 Ok(true)
             }
@@ -302,19 +302,19 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
                 self.place.objects >>= 1;
                 Ok(false)
             }
-            (_, true) => Err(self.unexpected("expected `,` or `}`")),
-            (_, false) => Err(self.unexpected("expected `,` or `]`")),
+            (_, true) => Err(self.unexpected_byte_error("expected `,` or `}`")),
+            (_, false) => Err(self.unexpected_byte_error("expected `,` or `]`")),
         }
     }
 
     /// Scans a member's name and colon, up to its value.
     #[inline(always)]
-    fn name(&mut self, expected: &'static str) -> Result<(), Halt> {
+    fn scan_member_name(&mut self, expected: &'static str) -> Result<(), ScanStop> {
         if self.peek() != b'"' {
-            return Err(self.unexpected(expected));
+            return Err(self.unexpected_byte_error(expected));
         }
         let start = self.place.at + 1;
-        let escaped = self.string()?;
+        let escaped = self.scan_string()?;
         if self.place.depth == 1 {
             self.place.member.name_start = start as u32;
             self.place.member.name_end = (self.place.at - 1) as u32;
@@ -322,7 +322,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         }
         self.skip_white_space()?;
         if self.peek() != b':' {
-            return Err(self.unexpected("expected `:`"));
+            return Err(self.unexpected_byte_error("expected `:`"));
         }
         self.place.at += 1;
         self.skip_white_space()?;
@@ -331,16 +331,16 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
 
     /// Scans a string, including its quotes. Returns whether it contains escapes.
     #[inline(always)]
-    fn string(&mut self) -> Result<bool, Halt> {
+    fn scan_string(&mut self) -> Result<bool, ScanStop> {
         let start = self.place.at;
         let mut escaped = false;
         self.place.at += 1;
         if SLICED {
-            (self.place.at, escaped) = self.slice.progress_of(start).unwrap_or((start + 1, false));
+            (self.place.at, escaped) = self.slice.saved_progress(start).unwrap_or((start + 1, false));
         }
         loop {
-            self.place.at = skip_plain(self.within_slice(), self.place.at);
-            self.pause_in(start, escaped)?;
+            self.place.at = skip_plain_string_bytes(self.text_to_slice_end(), self.place.at);
+            self.pause_if_slice_ended(start, escaped)?;
             match self.peek() {
                 b'"' => {
                     self.place.at += 1;
@@ -348,16 +348,16 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
                 }
                 b'\\' => {
                     escaped = true;
-                    self.escape()?;
+                    self.scan_escape()?;
                 }
-                _ => return Err(self.unexpected("a control character must be escaped in a string")),
+                _ => return Err(self.unexpected_byte_error("a control character must be escaped in a string")),
             }
         }
     }
 
     /// Scans an escape sequence from its backslash.
     #[inline(always)]
-    fn escape(&mut self) -> Result<(), Halt> {
+    fn scan_escape(&mut self) -> Result<(), ScanStop> {
         self.place.at += 1;
         match self.peek() {
             b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => self.place.at += 1,
@@ -365,69 +365,69 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
                 self.place.at += 1;
                 for _ in 0..4 {
                     if !self.peek().is_ascii_hexdigit() {
-                        return Err(self.unexpected("expected four hexadecimal digits after \\u"));
+                        return Err(self.unexpected_byte_error("expected four hexadecimal digits after \\u"));
                     }
                     self.place.at += 1;
                 }
             }
-            _ => return Err(self.unexpected("invalid escape sequence")),
+            _ => return Err(self.unexpected_byte_error("invalid escape sequence")),
         }
         Ok(())
     }
 
     /// Scans a number of any length without computing its value.
     #[inline(always)]
-    fn number(&mut self) -> Result<(), Halt> {
+    fn scan_number(&mut self) -> Result<(), ScanStop> {
         if self.peek() == b'-' {
             self.place.at += 1;
         }
         if self.peek() == b'0' {
             self.place.at += 1;
             if self.peek().is_ascii_digit() {
-                return Err(self.unexpected("a number must not have a leading zero"));
+                return Err(self.unexpected_byte_error("a number must not have a leading zero"));
             }
         } else {
-            self.digits()?;
+            self.scan_digits()?;
         }
         if self.peek() == b'.' {
             self.place.at += 1;
-            self.digits()?;
+            self.scan_digits()?;
         }
         if matches!(self.peek(), b'e' | b'E') {
             self.place.at += 1;
             if matches!(self.peek(), b'+' | b'-') {
                 self.place.at += 1;
             }
-            self.digits()?;
+            self.scan_digits()?;
         }
         Ok(())
     }
 
     #[inline(always)]
-    fn digits(&mut self) -> Result<(), Halt> {
+    fn scan_digits(&mut self) -> Result<(), ScanStop> {
         if !self.peek().is_ascii_digit() {
-            return Err(self.unexpected("expected a digit"));
+            return Err(self.unexpected_byte_error("expected a digit"));
         }
         let start = self.place.at;
         if SLICED {
-            (self.place.at, _) = self.slice.progress_of(start).unwrap_or((start, false));
+            (self.place.at, _) = self.slice.saved_progress(start).unwrap_or((start, false));
         }
         while self.peek().is_ascii_digit() && !(SLICED && self.place.at >= self.slice.stop) {
             self.place.at += 1;
         }
-        self.pause_in(start, false)
+        self.pause_if_slice_ended(start, false)
     }
 
     #[inline(always)]
-    fn literal(&mut self, word: &'static [u8]) -> Result<(), Halt> {
+    fn scan_literal(&mut self, word: &'static [u8]) -> Result<(), ScanStop> {
         if !self.bytes.get(self.place.at..).is_some_and(|rest| rest.starts_with(word)) {
-            return Err(self.unexpected("expected a value"));
+            return Err(self.unexpected_byte_error("expected a value"));
         }
         self.place.at += word.len();
         Ok(())
     }
 
-    /// Returns the next byte, or 0 at the end. No rule accepts 0, and [`Scanner::unexpected`] distinguishes it from
+    /// Returns the next byte, or 0 at the end. No rule accepts 0, and [`Scanner::unexpected_byte_error`] distinguishes it from
     /// NUL.
     #[inline(always)]
     fn peek(&self) -> u8 {
@@ -435,63 +435,63 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     #[inline(always)]
-    fn skip_white_space(&mut self) -> Result<(), Halt> {
+    fn skip_white_space(&mut self) -> Result<(), ScanStop> {
         let start = self.place.at;
         // Resume only if whitespace starts here. Otherwise a run saved at this offset is a string's or a number's.
         if SLICED && matches!(self.peek(), b' ' | b'\t' | b'\n' | b'\r') {
-            (self.place.at, _) = self.slice.progress_of(start).unwrap_or((start, false));
+            (self.place.at, _) = self.slice.saved_progress(start).unwrap_or((start, false));
         }
-        self.place.at = skip_white_space(self.within_slice(), self.place.at);
-        self.pause_in(start, false)
+        self.place.at = skip_white_space(self.text_to_slice_end(), self.place.at);
+        self.pause_if_slice_ended(start, false)
     }
 
     /// Returns the text up to the end of the current slice.
     #[inline(always)]
-    fn within_slice(&self) -> &[u8] {
+    fn text_to_slice_end(&self) -> &[u8] {
         if SLICED { self.bytes.get(..self.slice.stop).unwrap_or(self.bytes) } else { self.bytes }
     }
 
     /// Pauses if the slice ended within the run that began at `start`. Saves the progress through a long run, so that
     /// resuming does not rescan it.
     #[inline(always)]
-    fn pause_in(&mut self, start: usize, escaped: bool) -> Result<(), Halt> {
+    fn pause_if_slice_ended(&mut self, start: usize, escaped: bool) -> Result<(), ScanStop> {
         if SLICED {
             let at = self.place.at;
             if at - start >= SAVED_RUN_BYTES_MIN {
-                self.slice.save(start, at, escaped);
+                self.slice.save_progress(start, at, escaped);
             }
             if at >= self.slice.stop && at < self.bytes.len() {
-                return Err(Halt::Pause);
+                return Err(ScanStop::Pause);
             }
         }
         Ok(())
     }
 
     #[inline(always)]
-    fn fault(&self, kind: JsonFaultKind) -> Halt {
-        Halt::Fault(self.fault_at(kind))
+    fn stop_with_error(&self, kind: JsonErrorKind) -> ScanStop {
+        ScanStop::Fault(self.error_at_position(kind))
     }
 
     #[inline(always)]
-    fn fault_at(&self, kind: JsonFaultKind) -> JsonFault {
-        JsonFault { kind, at: self.place.at }
+    fn error_at_position(&self, kind: JsonErrorKind) -> JsonError {
+        JsonError { kind, at: self.place.at }
     }
 
     /// Returns the error for the next byte, which breaks `rule`.
     #[inline(always)]
-    fn unexpected(&self, rule: &'static str) -> Halt {
-        self.fault(fault_kind(self.bytes, self.place.at, rule))
+    fn unexpected_byte_error(&self, rule: &'static str) -> ScanStop {
+        self.stop_with_error(classify_unexpected_byte(self.bytes, self.place.at, rule))
     }
 }
 
 /// Classifies the unexpected byte at `at`. `rule` is the reason unless there is a more specific one.
 #[cold]
-fn fault_kind(bytes: &[u8], at: usize, rule: &'static str) -> JsonFaultKind {
+fn classify_unexpected_byte(bytes: &[u8], at: usize, rule: &'static str) -> JsonErrorKind {
     match bytes.get(at..).unwrap_or_default() {
-        [] => JsonFaultKind::Syntax("the JSON text ends too early"),
-        [0, ..] => JsonFaultKind::Nul,
-        [0xEF, 0xBB, 0xBF, ..] => JsonFaultKind::ByteOrderMark,
-        _ => JsonFaultKind::Syntax(rule),
+        [] => JsonErrorKind::Syntax("the JSON text ends too early"),
+        [0, ..] => JsonErrorKind::Nul,
+        [0xEF, 0xBB, 0xBF, ..] => JsonErrorKind::ByteOrderMark,
+        _ => JsonErrorKind::Syntax(rule),
     }
 }
 
@@ -510,11 +510,11 @@ struct ScanSlice {
 
 impl ScanSlice {
     /// Returns the offset reached in the run that begins at `start`, and whether it contains escapes.
-    fn progress_of(&self, start: usize) -> Option<(usize, bool)> {
+    fn saved_progress(&self, start: usize) -> Option<(usize, bool)> {
         self.runs.iter().find(|(begun, ..)| *begun == start).map(|(_, at, escaped)| (*at, *escaped))
     }
 
-    fn save(&mut self, start: usize, at: usize, escaped: bool) {
+    fn save_progress(&mut self, start: usize, at: usize, escaped: bool) {
         self.runs.retain(|(begun, ..)| *begun != start);
         self.runs.push((start, at, escaped));
     }

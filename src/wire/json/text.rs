@@ -16,14 +16,14 @@ const fn splat(byte: u8) -> u64 {
 const HIGH_BITS: u64 = splat(0x80);
 
 /// Sets the high bit of every zero byte. Bytes above the lowest zero byte may be false positives.
-const fn zero_bytes(word: u64) -> u64 {
+const fn zero_byte_mask(word: u64) -> u64 {
     word.wrapping_sub(splat(0x01)) & !word & HIGH_BITS
 }
 
 /// Returns the offset of the first quote, backslash or control character from `at` on, or the length of `bytes` if
 /// there is none.
 #[inline]
-pub(super) fn skip_plain(bytes: &[u8], mut at: usize) -> usize {
+pub(super) fn skip_plain_string_bytes(bytes: &[u8], mut at: usize) -> usize {
     let long_from = at + BLOCK_BYTES;
     loop {
         if at == long_from {
@@ -32,7 +32,7 @@ pub(super) fn skip_plain(bytes: &[u8], mut at: usize) -> usize {
         let Some(chunk) = bytes.get(at..).and_then(<[u8]>::first_chunk::<8>) else { break };
         let word = u64::from_le_bytes(*chunk);
         let control = word.wrapping_sub(splat(0x20)) & !word & HIGH_BITS;
-        let special = zero_bytes(word ^ splat(b'"')) | zero_bytes(word ^ splat(b'\\')) | control;
+        let special = zero_byte_mask(word ^ splat(b'"')) | zero_byte_mask(word ^ splat(b'\\')) | control;
         if special != 0 {
             return at + (special.trailing_zeros() / 8) as usize;
         }
@@ -74,7 +74,7 @@ pub fn skip_white_space(bytes: &[u8], mut at: usize) -> usize {
 #[must_use]
 pub fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
     loop {
-        at = skip_plain(bytes, at);
+        at = skip_plain_string_bytes(bytes, at);
         match bytes.get(at)? {
             b'"' => return Some(at + 1),
             b'\\' => at += 2,
@@ -86,7 +86,7 @@ pub fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
 /// Returns the end of the value that begins at `at`.
 pub(super) fn value_end(bytes: &[u8], at: usize) -> Option<usize> {
     let mut walk = ValueWalk::from(at);
-    walk.go_on(bytes, usize::MAX).then_some(walk.at)
+    walk.advance(bytes, usize::MAX).then_some(walk.at)
 }
 
 /// An incremental search for the end of one value in validated text.
@@ -112,7 +112,7 @@ impl ValueWalk {
     /// Advances by about `bytes` bytes, always finishing a token that it starts. Returns whether the value has ended.
     ///
     /// If there is no value, the walk stops at the end of the text and keeps returning false.
-    pub fn go_on(&mut self, text: &[u8], bytes: usize) -> bool {
+    pub fn advance(&mut self, text: &[u8], bytes: usize) -> bool {
         let stop = self.at.saturating_add(bytes);
         while self.at < stop {
             let Some(byte) = text.get(self.at) else { return false };
@@ -204,7 +204,7 @@ fn unescape_until_lone_surrogate<'a>(raw: &'a str, out: &mut String) -> Option<&
             Some('t') => '\t',
             Some('u') => {
                 let digits = characters.as_str();
-                let Ok((character, after)) = code_point(digits) else {
+                let Ok((character, after)) = decode_unicode_escape(digits) else {
                     return Some(digits.get(4..).unwrap_or_default());
                 };
                 out.push(character);
@@ -223,12 +223,12 @@ fn unescape_until_lone_surrogate<'a>(raw: &'a str, out: &mut String) -> Option<&
 }
 
 /// Decodes a `\u` escape or surrogate pair from its first digit. Returns the character and the remaining text.
-fn code_point(digits: &str) -> Result<(char, &str), LoneSurrogate> {
-    let (first, rest) = code_unit(digits).ok_or(LoneSurrogate)?;
+fn decode_unicode_escape(digits: &str) -> Result<(char, &str), LoneSurrogate> {
+    let (first, rest) = parse_utf16_code_unit(digits).ok_or(LoneSurrogate)?;
     if let Some(character) = char::from_u32(first) {
         return Ok((character, rest));
     }
-    let (second, rest) = rest.strip_prefix("\\u").and_then(code_unit).ok_or(LoneSurrogate)?;
+    let (second, rest) = rest.strip_prefix("\\u").and_then(parse_utf16_code_unit).ok_or(LoneSurrogate)?;
     if first >= 0xDC00 || !(0xDC00..0xE000).contains(&second) {
         return Err(LoneSurrogate);
     }
@@ -236,7 +236,7 @@ fn code_point(digits: &str) -> Result<(char, &str), LoneSurrogate> {
     char::from_u32(scalar).map(|character| (character, rest)).ok_or(LoneSurrogate)
 }
 
-fn code_unit(digits: &str) -> Option<(u32, &str)> {
+fn parse_utf16_code_unit(digits: &str) -> Option<(u32, &str)> {
     let (unit, rest) = digits.split_at_checked(4)?;
     Some((u32::from_str_radix(unit, 16).ok()?, rest))
 }
@@ -266,7 +266,7 @@ pub fn write_string(out: &mut Vec<u8>, text: &str) {
     let mut rest = text.as_bytes();
     out.push(b'"');
     loop {
-        let (plain, special) = rest.split_at(skip_plain(rest, 0));
+        let (plain, special) = rest.split_at(skip_plain_string_bytes(rest, 0));
         out.extend_from_slice(plain);
         let Some((&byte, after)) = special.split_first() else {
             break;
@@ -333,15 +333,15 @@ mod tests {
                 for place in 0..length {
                     let mut bytes = vec![b'a'; length];
                     bytes[place] = special;
-                    assert_eq!(skip_plain(&bytes, 0), place);
-                    assert_eq!(skip_plain(&bytes, place), place);
-                    assert_eq!(skip_plain(&bytes, place + 1), length);
+                    assert_eq!(skip_plain_string_bytes(&bytes, 0), place);
+                    assert_eq!(skip_plain_string_bytes(&bytes, place), place);
+                    assert_eq!(skip_plain_string_bytes(&bytes, place + 1), length);
                 }
             }
         }
         // Bytes whose values are next to a special byte's must not be mistaken for it.
         let plain: Vec<u8> = (0x20..=0xFF).filter(|byte| !matches!(byte, b'"' | b'\\')).collect();
-        assert_eq!(skip_plain(&plain, 0), plain.len());
+        assert_eq!(skip_plain_string_bytes(&plain, 0), plain.len());
     }
 
     #[test]
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn line_breaks_are_seen() {
+    fn line_breaks_are_detected() {
         assert!(has_line_break(b"{\n}"));
         assert!(has_line_break(b"{\r}"));
         assert!(!has_line_break("{\"a\":\"\\n\u{2028}\u{85}\"}".as_bytes()));
@@ -393,7 +393,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn written_strings_read_back(text in any::<String>()) {
+        fn written_strings_round_trip(text in any::<String>()) {
             let mut out = Vec::new();
             write_string(&mut out, &text);
             let theirs: String = serde_json::from_slice(&out).unwrap();

@@ -2,6 +2,8 @@
 //!
 //! A [`CloseCode`] holds only codes that are allowed on the wire, so the reserved 1005, 1006 and 1015 are never sent.
 
+pub use crate::wire::compat::websocket_close::*;
+
 /// A status code that is allowed in a close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CloseCode(u16);
@@ -45,19 +47,19 @@ impl CloseCode {
 
 /// A peer's protocol error, which closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fault {
+pub struct WebSocketError {
     /// The close code to send.
     pub code: CloseCode,
     /// The close reason to send.
     pub reason: &'static str,
 }
 
-impl Fault {
+impl WebSocketError {
     pub(super) const fn protocol(reason: &'static str) -> Self {
         Self { code: CloseCode::PROTOCOL_ERROR, reason }
     }
 
-    pub(super) const fn utf8(reason: &'static str) -> Self {
+    pub(super) const fn invalid_utf8(reason: &'static str) -> Self {
         Self { code: CloseCode::INVALID_PAYLOAD, reason }
     }
 
@@ -72,15 +74,15 @@ impl Fault {
 
 /// Returns the code in an unmasked close frame body, or `None` if the body is empty (§5.5.1). The reason is validated
 /// and discarded, to keep a peer's text out of the log.
-pub(super) fn decode_close(body: &[u8]) -> Result<Option<CloseCode>, Fault> {
+pub(super) fn decode_close(body: &[u8]) -> Result<Option<CloseCode>, WebSocketError> {
     let Some((code, reason)) = body.split_first_chunk::<2>() else {
-        return if body.is_empty() { Ok(None) } else { Err(Fault::protocol("truncated close code")) };
+        return if body.is_empty() { Ok(None) } else { Err(WebSocketError::protocol("truncated close code")) };
     };
     let code = CloseCode::from_wire(u16::from_be_bytes(*code))
-        .ok_or(Fault::protocol("the close frame has a reserved or invalid close code"))?;
+        .ok_or(WebSocketError::protocol("the close frame has a reserved or invalid close code"))?;
     match simdutf8::basic::from_utf8(reason) {
         Ok(_) => Ok(Some(code)),
-        Err(_) => Err(Fault::utf8("close reason is not UTF-8")),
+        Err(_) => Err(WebSocketError::invalid_utf8("close reason is not UTF-8")),
     }
 }
 

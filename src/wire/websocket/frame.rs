@@ -3,7 +3,7 @@
 //! The relay queues every message as one unmasked, unfragmented frame, so a write queue can be truncated at any frame
 //! boundary ([`frame_len`]). `message.rs` reassembles incoming messages.
 
-use super::close::{CloseCode, Fault};
+use super::close::{CloseCode, WebSocketError};
 use crate::wire::Decoded;
 
 /// The longest frame header: two bytes, a 64-bit length and a mask.
@@ -78,27 +78,27 @@ pub struct FrameHead {
 /// again with the real length. Every error is thus reported at the earliest possible byte, without waiting for the
 /// mask.
 #[must_use]
-pub fn decode_head<E: From<Fault>>(
+pub fn decode_head<E: From<WebSocketError>>(
     bytes: &[u8],
     admit: impl Fn(Opcode, u64) -> Result<(), E>,
 ) -> Decoded<FrameHead, E> {
-    decode_marked_head(bytes, false, admit)
+    decode_head_with_compression(bytes, false, admit)
 }
 
 /// Returns whether `bytes` begin with the first frame of a compressed message.
-pub(super) fn begins_compressed(bytes: &[u8]) -> bool {
+pub(super) fn starts_compressed_message(bytes: &[u8]) -> bool {
     let is_data = |first: u8| matches!(Opcode::from_wire(first & OPCODE), Some(Opcode::Text | Opcode::Binary));
     bytes.first().is_some_and(|&first| first & COMPRESSED != 0 && is_data(first))
 }
 
 /// Decodes a header like [`decode_head`], and expects the compression bit if `is_compressed`.
 #[inline]
-pub(super) fn decode_marked_head<E: From<Fault>>(
+pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
     bytes: &[u8],
     is_compressed: bool,
     admit: impl Fn(Opcode, u64) -> Result<(), E>,
 ) -> Decoded<FrameHead, E> {
-    let broken = |rule| Decoded::Invalid(Fault::protocol(rule).into());
+    let broken = |rule| Decoded::Invalid(WebSocketError::protocol(rule).into());
     let Some((&first, rest)) = bytes.split_first() else { return Decoded::Need };
     if first & RESERVED != if is_compressed { COMPRESSED } else { 0 } {
         return broken("reserved bit set");
@@ -252,7 +252,7 @@ fn decode_length(short: u8, rest: &[u8]) -> Decoded<u64, &'static str> {
 mod tests {
     use super::*;
 
-    fn head(bytes: &[u8]) -> Decoded<FrameHead, Fault> {
+    fn decode_head_without_limits(bytes: &[u8]) -> Decoded<FrameHead, WebSocketError> {
         decode_head(bytes, |_, _| Ok(()))
     }
 
@@ -278,9 +278,13 @@ mod tests {
             ("5.2 most significant bit", b"\x81\xff\x80\0\0\0\0\0\0\0", "frame length exceeds 63 bits"),
         ];
         for (section, bytes, reason) in cases {
-            assert_eq!(head(bytes), Decoded::Invalid(Fault::protocol(reason)), "{section}");
             assert_eq!(
-                head(&bytes[..bytes.len() - 1]),
+                decode_head_without_limits(bytes),
+                Decoded::Invalid(WebSocketError::protocol(reason)),
+                "{section}"
+            );
+            assert_eq!(
+                decode_head_without_limits(&bytes[..bytes.len() - 1]),
                 Decoded::Need,
                 "{section}: the error should not be detected before the last byte"
             );
@@ -291,7 +295,7 @@ mod tests {
     fn refused_opcode_or_length_fails_before_the_mask() {
         let few = |opcode, bytes| {
             let refused = opcode == Opcode::Binary || bytes > 300;
-            if refused { Err(Fault::too_big("refused")) } else { Ok(()) }
+            if refused { Err(WebSocketError::too_big("refused")) } else { Ok(()) }
         };
         for bytes in [&b"\x82"[..], b"\x81\xfe\x01\x2d", b"\x81\xff\0\0\0\0\0\x01\0\0"] {
             assert!(matches!(decode_head(bytes, few), Decoded::Invalid(_)), "{bytes:02x?}");
@@ -316,18 +320,18 @@ mod tests {
             bytes.extend_from_slice(b"mask");
             let value = FrameHead { fin: true, opcode: Opcode::Text, mask: *b"mask", payload_bytes };
             for cut in 0..bytes.len() {
-                assert_eq!(head(&bytes[..cut]), Decoded::Need);
+                assert_eq!(decode_head_without_limits(&bytes[..cut]), Decoded::Need);
             }
             let consumed = bytes.len();
-            assert_eq!(head(&bytes), Decoded::Done { value, consumed });
+            assert_eq!(decode_head_without_limits(&bytes), Decoded::Done { value, consumed });
             bytes.push(b'x');
-            assert_eq!(head(&bytes), Decoded::Done { value, consumed });
+            assert_eq!(decode_head_without_limits(&bytes), Decoded::Done { value, consumed });
             assert!(consumed <= HEAD_BYTES_MAX);
         }
     }
 
     #[test]
-    fn text_frames_at_the_edges_of_the_length_forms() {
+    fn text_frames_encode_correctly_at_length_encoding_boundaries() {
         let cases: [(usize, &[u8]); 6] = [
             (0, b"\x81\x00"),
             (125, b"\x81\x7d"),
@@ -367,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_close_reason_is_cut_at_a_character() {
+    fn long_close_reason_is_truncated_at_a_character_boundary() {
         let mut out = Vec::new();
         encode_close(&mut out, Some(CloseCode::NORMAL), &format!("{}€", "a".repeat(121)));
         assert_eq!(out.len(), 2 + 2 + 121);

@@ -2,7 +2,7 @@
 //! a client's frames, as the payload of one compressed message, and as a text to compress.
 
 use super::message::{Incoming, MessageDecoder};
-use crate::wire::deflate::{SYNC_TAIL, compressor, deflate};
+use crate::wire::deflate::{SYNC_TAIL, deflate, new_compressor};
 
 /// The memory of the decompressor and of one control frame.
 const OVERHEAD_BYTES: usize = (48 << 10) + 2 * 125;
@@ -31,7 +31,7 @@ pub fn fuzz_websocket_deflate(input: &[u8]) {
     }
 
     let (text, mut deflated) = (String::from_utf8_lossy(bytes).into_owned(), Vec::new());
-    deflate(Some(&mut compressor()), text.as_bytes(), &mut deflated);
+    deflate(Some(&mut new_compressor()), text.as_bytes(), &mut deflated);
     let frames = compressed_frames(deflated.strip_suffix(&SYNC_TAIL).expect("deflate flushes"), read.min(125));
     let expected = if text.len() <= first_max { DecoderOutput::Text(text) } else { DecoderOutput::Fault(1009) };
     assert_eq!(decode(&frames, read, (first_max, first_max), false), [expected]);
@@ -59,7 +59,7 @@ fn decode(frames: &[u8], read: usize, (bytes_max, first_max): (usize, usize), is
         loop {
             let (consumed, incoming) = decoder.decode(rest);
             let is_done = incoming.is_none() && !decoder.is_paused();
-            outputs.extend(incoming.map(|incoming| output(incoming, bytes_max)));
+            outputs.extend(incoming.map(|incoming| to_decoder_output(incoming, bytes_max)));
             rest = &mut rest[consumed..];
             assert!(decoder.held_bytes() <= bytes_max + OVERHEAD_BYTES);
             if is_done {
@@ -71,7 +71,7 @@ fn decode(frames: &[u8], read: usize, (bytes_max, first_max): (usize, usize), is
     outputs
 }
 
-fn output(incoming: Incoming<'_>, bytes_max: usize) -> DecoderOutput {
+fn to_decoder_output(incoming: Incoming<'_>, bytes_max: usize) -> DecoderOutput {
     match incoming {
         Incoming::Text(text) => {
             assert!(text.len() <= bytes_max);

@@ -34,49 +34,51 @@ pub enum Handshake {
 impl Handshake {
     /// Validates a request. One with a body is not an upgrade, because the body would be read as frames.
     #[must_use]
-    pub fn of(head: &RequestHead<'_>) -> Self {
+    pub fn from_request(head: &RequestHead<'_>) -> Self {
         let asks = head.method == "GET"
             && head.version == Version::Http11
             && head.framing == Framing::None
-            && lists(head, "upgrade", b"websocket")
-            && lists(head, "connection", b"upgrade");
+            && header_has_token(head, "upgrade", b"websocket")
+            && header_has_token(head, "connection", b"upgrade");
         if !asks {
             return Self::NotAnUpgrade;
         }
-        if only(head, "sec-websocket-version") != Some(b"13") {
+        if single_header_value(head, "sec-websocket-version") != Some(b"13") {
             return Self::BadVersion;
         }
         if head.field("sec-websocket-key").is_none() {
             return Self::BadKey("missing Sec-WebSocket-Key header");
         }
-        match only(head, "sec-websocket-key") {
+        match single_header_value(head, "sec-websocket-key") {
             None => Self::BadKey("more than one Sec-WebSocket-Key"),
-            Some(key) if !is_key(key) => Self::BadKey("Sec-WebSocket-Key is not 16 bytes in base64"),
-            Some(key) => accept(key).map_or(Self::BadKey("Sec-WebSocket-Key cannot be hashed"), Self::Accept),
+            Some(key) if !is_valid_key(key) => Self::BadKey("Sec-WebSocket-Key is not 16 bytes in base64"),
+            Some(key) => {
+                compute_accept_key(key).map_or(Self::BadKey("Sec-WebSocket-Key cannot be hashed"), Self::Accept)
+            }
         }
     }
 }
 
 /// Returns whether any header named `name` lists `token`, ignoring case.
-fn lists(head: &RequestHead<'_>, name: &str, token: &[u8]) -> bool {
+fn header_has_token(head: &RequestHead<'_>, name: &str, token: &[u8]) -> bool {
     head.fields_named(name)
         .flat_map(|value| value.split(|byte| *byte == b','))
         .any(|listed| listed.trim_ascii().eq_ignore_ascii_case(token))
 }
 
 /// Returns a header's value if it occurs exactly once.
-fn only<'a>(head: &RequestHead<'a>, name: &str) -> Option<&'a [u8]> {
+fn single_header_value<'a>(head: &RequestHead<'a>, name: &str) -> Option<&'a [u8]> {
     let mut values = head.fields_named(name);
     values.next().filter(|_| values.next().is_none())
 }
 
-fn is_key(key: &[u8]) -> bool {
+fn is_valid_key(key: &[u8]) -> bool {
     // The decoder may need 18 bytes of space, because its length estimate counts the padding.
     let mut nonce = [0; 18];
     key.len() == 24 && KEY.decode_slice(key, &mut nonce) == Ok(16)
 }
 
-fn accept(key: &[u8]) -> Option<[u8; 28]> {
+fn compute_accept_key(key: &[u8]) -> Option<[u8; 28]> {
     let digest = Sha1::new().chain_update(key).chain_update(KEY_SUFFIX).finalize();
     let mut accept = [0; 28];
     let written = STANDARD.encode_slice(digest, &mut accept).ok()?;
@@ -91,10 +93,10 @@ mod tests {
         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
     fn validate(request: &str) -> Handshake {
-        Handshake::of(&RequestHead::decode_whole(request.as_bytes()).expect(request))
+        Handshake::from_request(&RequestHead::decode_whole(request.as_bytes()).expect(request))
     }
 
-    fn with(from: &str, to: &str) -> Handshake {
+    fn validate_with_replacement(from: &str, to: &str) -> Handshake {
         assert!(GOOD.contains(from), "{from}");
         validate(&GOOD.replace(from, to))
     }
@@ -105,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_tokens_come_in_any_case_and_in_lists() {
+    fn headers_are_case_insensitive_and_may_list_several_tokens() {
         let accepted = validate(GOOD);
         for (from, to) in [
             ("Upgrade: websocket", "UPGRADE: WebSocket"),
@@ -115,7 +117,7 @@ mod tests {
             ("Connection: Upgrade", "Connection: keep-alive\r\nConnection: upgrade"),
             ("\r\n\r\n", "\r\nSec-WebSocket-Extensions: permessage-deflate\r\nSec-WebSocket-Protocol: chat\r\n\r\n"),
         ] {
-            assert_eq!(with(from, to), accepted, "{to}");
+            assert_eq!(validate_with_replacement(from, to), accepted, "{to}");
         }
     }
 
@@ -132,17 +134,17 @@ mod tests {
             ("Host: r", "Host: r\r\nContent-Length: 5"),
             ("Host: r", "Host: r\r\nTransfer-Encoding: chunked"),
         ] {
-            assert_eq!(with(from, to), Handshake::NotAnUpgrade, "{to}");
+            assert_eq!(validate_with_replacement(from, to), Handshake::NotAnUpgrade, "{to}");
         }
     }
 
     #[test]
     fn version_other_than_13_is_refused() {
         for to in ["Sec-WebSocket-Version: 8", "Sec-WebSocket-Version: 013", "Sec-WebSocket-Version: 13, 8", "X: y"] {
-            assert_eq!(with("Sec-WebSocket-Version: 13", to), Handshake::BadVersion, "{to}");
+            assert_eq!(validate_with_replacement("Sec-WebSocket-Version: 13", to), Handshake::BadVersion, "{to}");
         }
         let twice = "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Version: 13";
-        assert_eq!(with("Sec-WebSocket-Version: 13", twice), Handshake::BadVersion);
+        assert_eq!(validate_with_replacement("Sec-WebSocket-Version: 13", twice), Handshake::BadVersion);
     }
 
     #[test]
@@ -157,18 +159,24 @@ mod tests {
             "dGhlIHNhbXBsZSBub25j!Q==",
             "dGhlIHNhbXBsZSBub25jZQ==, dGhlIHNhbXBsZSBub25jZQ==",
         ] {
-            assert!(matches!(with("dGhlIHNhbXBsZSBub25jZQ==", key), Handshake::BadKey(_)), "{key}");
+            assert!(
+                matches!(validate_with_replacement("dGhlIHNhbXBsZSBub25jZQ==", key), Handshake::BadKey(_)),
+                "{key}"
+            );
         }
         let line = "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-        assert_eq!(with(line, ""), Handshake::BadKey("missing Sec-WebSocket-Key header"));
-        assert_eq!(with(line, &line.repeat(2)), Handshake::BadKey("more than one Sec-WebSocket-Key"));
+        assert_eq!(validate_with_replacement(line, ""), Handshake::BadKey("missing Sec-WebSocket-Key header"));
+        assert_eq!(
+            validate_with_replacement(line, &line.repeat(2)),
+            Handshake::BadKey("more than one Sec-WebSocket-Key")
+        );
     }
 
     #[test]
     fn key_with_nonzero_trailing_bits_is_accepted() {
         let key = "dGhlIHNhbXBsZSBub25jZZ==";
         let expected = tungstenite::handshake::derive_accept_key(key.as_bytes());
-        let Handshake::Accept(accept) = with("dGhlIHNhbXBsZSBub25jZQ==", key) else {
+        let Handshake::Accept(accept) = validate_with_replacement("dGhlIHNhbXBsZSBub25jZQ==", key) else {
             panic!("the handshake was refused")
         };
         assert_eq!(accept, *expected.as_bytes());

@@ -34,7 +34,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_of_any_size_agree_with_the_definition(
+        fn unmasking_in_pieces_matches_the_rfc_definition(
             payload in prop::collection::vec(any::<u8>(), 0..300), mask: [u8; 4], cuts in prop::collection::vec(0_usize..300, 0..6)
         ) {
             let expected: Vec<u8> = payload.iter().enumerate().map(|(i, byte)| byte ^ mask[i % 4]).collect();

@@ -16,10 +16,10 @@
 
 use std::ops::{Deref, DerefMut, Range};
 
-use super::assembly::{Assembly, NOT_UTF8};
-use super::close::{CloseCode, Fault, decode_close};
-use super::frame::{FrameHead, HEAD_BYTES_MAX, Opcode, begins_compressed, decode_marked_head};
+use super::close::{CloseCode, WebSocketError, decode_close};
+use super::frame::{FrameHead, HEAD_BYTES_MAX, Opcode, decode_head_with_compression, starts_compressed_message};
 use super::mask::unmask;
+use super::reassembly::{NOT_UTF8, ReassemblyBuffer};
 use crate::wire::Decoded;
 use crate::wire::deflate::SYNC_TAIL;
 
@@ -44,7 +44,7 @@ pub enum Incoming<'a> {
     /// A close frame, with the code to echo.
     Close(Option<CloseCode>),
     /// A protocol error. No further input can be decoded.
-    Fault(Fault),
+    Fault(WebSocketError),
 }
 
 /// A message's bytes, borrowed or owned. The receiver may overwrite them.
@@ -103,16 +103,16 @@ pub struct MessageDecoder {
     /// The work of inflating since the last pause.
     inflate_work: u32,
     /// Boxed, because most connections are between messages most of the time.
-    partial: Option<Box<Partial>>,
+    partial: Option<Box<PartialInput>>,
 }
 
 /// The incomplete input that is kept between calls.
 #[derive(Debug, Default)]
-struct Partial {
+struct PartialInput {
     head: PartialHead,
     frame: Option<OpenFrame>,
     /// A message that is fragmented, compressed or split across reads.
-    message: Option<Assembly>,
+    message: Option<ReassemblyBuffer>,
     /// The unmasked payload of an incomplete control frame.
     control: Vec<u8>,
 }
@@ -138,7 +138,7 @@ struct OpenFrame {
 /// A whole message or control frame.
 struct FoundFrame {
     kind: FrameKind,
-    place: FramePlace,
+    place: PayloadLocation,
 }
 
 enum FrameKind {
@@ -148,26 +148,26 @@ enum FrameKind {
     Close,
 }
 
-enum FramePlace {
+enum PayloadLocation {
     Input(Range<usize>),
     Own(Vec<u8>),
 }
 
 /// Why decoding cannot continue normally.
 enum DecodeStop {
-    Fault(Fault),
+    Fault(WebSocketError),
     TooLarge,
 }
 
-impl From<Fault> for DecodeStop {
-    fn from(fault: Fault) -> Self {
+impl From<WebSocketError> for DecodeStop {
+    fn from(fault: WebSocketError) -> Self {
         Self::Fault(fault)
     }
 }
 
 /// The state and limits that the next frame is checked against.
 #[derive(Debug, Clone, Copy)]
-struct Rules {
+struct FrameRules {
     discards_messages: bool,
     accepts_compressed: bool,
     /// The incomplete message's size so far, and whether it is compressed.
@@ -218,16 +218,16 @@ impl MessageDecoder {
 
     /// Returns whether a compressed message has begun and not ended.
     pub(crate) fn has_compressed_message(&self) -> bool {
-        self.open_message().is_some_and(Assembly::is_compressed)
+        self.partial_message().is_some_and(ReassemblyBuffer::is_compressed)
     }
 
     /// Discards the incomplete message and all later ones. Control frames are still decoded.
-    pub fn read_past_messages(&mut self) {
+    pub fn discard_messages(&mut self) {
         self.discards_messages = true;
         if let Some(partial) = &mut self.partial {
             partial.message = None;
         }
-        self.forget_empty();
+        self.drop_partial_if_empty();
     }
 
     /// Decodes the next message or control frame, if it is complete. Also returns the number of bytes consumed.
@@ -243,17 +243,17 @@ impl MessageDecoder {
         }
         let all = input.len();
         let mut cursor = Input { bytes: input, at: 0 };
-        let found = self.next(&mut cursor);
+        let found = self.decode_next(&mut cursor);
         let at = cursor.at;
         let incoming = match found {
-            Ok(found) => found.map(|found| deliver(found, cursor.bytes)),
+            Ok(found) => found.map(|found| to_incoming(found, cursor.bytes)),
             Err(DecodeStop::TooLarge) => Some(Incoming::TooLarge),
             Err(DecodeStop::Fault(fault)) => Some(Incoming::Fault(fault)),
         };
         match &incoming {
             Some(Incoming::Text(_)) => self.next_bytes_max = self.message_bytes_max,
             // The frame's header may not have been consumed. If so, it is decoded again and the frame is skipped.
-            Some(Incoming::TooLarge) => self.read_past_messages(),
+            Some(Incoming::TooLarge) => self.discard_messages(),
             Some(Incoming::Close(_) | Incoming::Fault(_)) => {
                 self.ended = true;
                 self.inflate_work = 0;
@@ -261,7 +261,7 @@ impl MessageDecoder {
             }
             _ => {}
         }
-        self.forget_empty();
+        self.drop_partial_if_empty();
         match incoming {
             Some(Incoming::Fault(_)) => (all, incoming),
             _ => (at, incoming),
@@ -277,45 +277,45 @@ impl MessageDecoder {
     /// Returns the size so far of the incomplete message, after inflating, and excluding framing and control frames.
     #[must_use]
     pub fn message_bytes(&self) -> usize {
-        self.open_message().map_or(0, Assembly::len)
+        self.partial_message().map_or(0, ReassemblyBuffer::len)
     }
 
     /// Returns the memory held for an incomplete message and control frame, in bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        self.partial
-            .as_ref()
-            .map_or(0, |partial| partial.control.capacity() + partial.message.as_ref().map_or(0, Assembly::held_bytes))
+        self.partial.as_ref().map_or(0, |partial| {
+            partial.control.capacity() + partial.message.as_ref().map_or(0, ReassemblyBuffer::held_bytes)
+        })
     }
 
-    fn open_message(&self) -> Option<&Assembly> {
+    fn partial_message(&self) -> Option<&ReassemblyBuffer> {
         self.partial.as_ref().and_then(|partial| partial.message.as_ref())
     }
 
-    fn forget_empty(&mut self) {
+    fn drop_partial_if_empty(&mut self) {
         if self.partial.as_ref().is_some_and(|partial| partial.is_empty()) {
             self.partial = None;
         }
     }
 
-    fn rules(&self) -> Rules {
-        Rules {
+    fn rules(&self) -> FrameRules {
+        FrameRules {
             discards_messages: self.discards_messages,
             accepts_compressed: self.accepts_compressed,
-            open: self.open_message().map(|message| (message.len(), message.is_compressed())),
+            open: self.partial_message().map(|message| (message.len(), message.is_compressed())),
             message_bytes_max: self.message_bytes_max,
             next_bytes_max: self.next_bytes_max,
         }
     }
 
-    fn next(&mut self, input: &mut Input<'_>) -> Result<Option<FoundFrame>, DecodeStop> {
-        while let Some(frame) = self.open_frame(input)? {
+    fn decode_next(&mut self, input: &mut Input<'_>) -> Result<Option<FoundFrame>, DecodeStop> {
+        while let Some(frame) = self.current_or_next_frame(input)? {
             let found = if frame.opcode.is_control() {
-                self.take_control(frame, input)
+                self.read_control_payload(frame, input)
             } else if self.has_compressed_message() {
-                self.take_compressed(frame, input)?
+                self.read_compressed_payload(frame, input)?
             } else {
-                self.take_data(frame, input)?
+                self.read_data_payload(frame, input)?
             };
             if found.is_some() || self.is_paused() {
                 return Ok(found);
@@ -325,12 +325,12 @@ impl MessageDecoder {
     }
 
     /// Returns the current frame, decoding a header if necessary. Returns `None` if more input is needed.
-    fn open_frame(&mut self, input: &mut Input<'_>) -> Result<Option<OpenFrame>, DecodeStop> {
+    fn current_or_next_frame(&mut self, input: &mut Input<'_>) -> Result<Option<OpenFrame>, DecodeStop> {
         let open = self.partial.as_mut().and_then(|partial| partial.frame.take());
         let frame = match open {
             Some(frame) => frame,
             None => match self.take_head(input)? {
-                Some((head, is_compressed)) => self.begin(&head, is_compressed)?,
+                Some((head, is_compressed)) => self.begin_frame(&head, is_compressed)?,
                 None => return Ok(None),
             },
         };
@@ -346,7 +346,7 @@ impl MessageDecoder {
         let rules = self.rules();
         let kept = self.partial.as_mut().map(|partial| &mut partial.head).filter(|head| head.len > 0);
         if let Some(kept) = kept {
-            return kept.complete(input, rules);
+            return kept.try_complete(input, rules);
         }
         match rules.decode_head(input.rest()) {
             Decoded::Done { value, consumed } => {
@@ -354,50 +354,54 @@ impl MessageDecoder {
                 Ok(Some(value))
             }
             Decoded::Need if input.is_empty() => Ok(None),
-            Decoded::Need => self.partial_mut().head.complete(input, rules),
+            Decoded::Need => self.partial_mut().head.try_complete(input, rules),
             Decoded::Invalid(stop) => Err(stop),
         }
     }
 
-    /// Starts a frame whose header has passed [`Rules::admit`].
-    fn begin(&mut self, head: &FrameHead, is_compressed: bool) -> Result<OpenFrame, DecodeStop> {
+    /// Starts a frame whose header has passed [`FrameRules::check_frame`].
+    fn begin_frame(&mut self, head: &FrameHead, is_compressed: bool) -> Result<OpenFrame, DecodeStop> {
         if is_compressed && !self.discards_messages {
-            self.partial_mut().message = Some(Assembly::compressed());
+            self.partial_mut().message = Some(ReassemblyBuffer::new_compressed());
             self.inflate_work += if self.is_memory_scarce { PAUSE_WORK } else { MESSAGE_WORK };
         }
         let message = self.partial.as_mut().and_then(|partial| partial.message.as_mut());
         if let (Opcode::Continuation, Some(message)) = (head.opcode, message)
             && message.count_fragment() > self.fragments_max
         {
-            return Err(Fault::too_big("message has too many fragments").into());
+            return Err(WebSocketError::too_big("message has too many fragments").into());
         }
         let left = usize::try_from(head.payload_bytes).unwrap_or(usize::MAX);
         Ok(OpenFrame { opcode: head.opcode, fin: head.fin, mask: head.mask, taken: 0, left })
     }
 
-    fn take_control(&mut self, mut frame: OpenFrame, input: &mut Input<'_>) -> Option<FoundFrame> {
+    fn read_control_payload(&mut self, mut frame: OpenFrame, input: &mut Input<'_>) -> Option<FoundFrame> {
         let kind = match frame.opcode {
             Opcode::Ping => FrameKind::Ping,
             Opcode::Close => FrameKind::Close,
             _ => FrameKind::Pong,
         };
         let is_fresh = frame.taken == 0;
-        let piece = frame.take(input);
+        let piece = frame.take_payload(input);
         if is_fresh && frame.left == 0 {
-            return Some(FoundFrame { kind, place: FramePlace::Input(piece) });
+            return Some(FoundFrame { kind, place: PayloadLocation::Input(piece) });
         }
         let partial = self.partial_mut();
-        partial.control.extend_from_slice(input.piece(piece));
+        partial.control.extend_from_slice(input.slice(piece));
         if frame.left > 0 {
             partial.frame = Some(frame);
             return None;
         }
-        Some(FoundFrame { kind, place: FramePlace::Own(std::mem::take(&mut partial.control)) })
+        Some(FoundFrame { kind, place: PayloadLocation::Own(std::mem::take(&mut partial.control)) })
     }
 
-    fn take_data(&mut self, mut frame: OpenFrame, input: &mut Input<'_>) -> Result<Option<FoundFrame>, Fault> {
+    fn read_data_payload(
+        &mut self,
+        mut frame: OpenFrame,
+        input: &mut Input<'_>,
+    ) -> Result<Option<FoundFrame>, WebSocketError> {
         let is_fresh = frame.taken == 0 && frame.opcode != Opcode::Continuation;
-        let piece = frame.take(input);
+        let piece = frame.take_payload(input);
         if self.discards_messages {
             if frame.left > 0 {
                 self.partial_mut().frame = Some(frame);
@@ -405,13 +409,13 @@ impl MessageDecoder {
             return Ok(None);
         }
         if is_fresh && frame.left == 0 && frame.fin {
-            return whole_message(piece, input).map(Some);
+            return validate_unfragmented_text(piece, input).map(Some);
         }
         let message_bytes_max = self.next_bytes_max as usize;
         let partial = self.partial_mut();
-        let message = partial.message.get_or_insert_with(Assembly::new);
+        let message = partial.message.get_or_insert_with(ReassemblyBuffer::new);
         let still = if frame.fin { piece.len() + frame.left + message.len() } else { message_bytes_max };
-        message.push(input.piece(piece), still)?;
+        message.push(input.slice(piece), still)?;
         if frame.left > 0 {
             partial.frame = Some(frame);
             return Ok(None);
@@ -420,11 +424,11 @@ impl MessageDecoder {
             return Ok(None);
         }
         let Some(message) = partial.message.take() else { return Ok(None) };
-        Ok(Some(FoundFrame { kind: FrameKind::Text, place: FramePlace::Own(message.finish()?) }))
+        Ok(Some(FoundFrame { kind: FrameKind::Text, place: PayloadLocation::Own(message.finish()?) }))
     }
 
     /// Inflates the next few bytes of a compressed message's frame, unless the decoder must pause.
-    fn take_compressed(
+    fn read_compressed_payload(
         &mut self,
         mut frame: OpenFrame,
         input: &mut Input<'_>,
@@ -433,39 +437,43 @@ impl MessageDecoder {
             self.partial_mut().frame = Some(frame);
             return Ok(None);
         }
-        let piece = frame.take_up_to(input, INFLATE_STEP_BYTES);
+        let piece = frame.take_payload_up_to(input, INFLATE_STEP_BYTES);
         let (bytes_max, ends) = (self.next_bytes_max as usize, frame.fin && frame.left == 0);
         let partial = self.partial.get_or_insert_default();
         partial.frame = (frame.left > 0).then_some(frame);
         let Some(message) = &mut partial.message else { return Ok(None) };
         let before = message.len();
-        let fits = message.inflate(input.piece(piece.clone()), bytes_max)?
+        let fits = message.inflate(input.slice(piece.clone()), bytes_max)?
             && (!ends || message.inflate(&SYNC_TAIL, bytes_max)?);
         self.inflate_work += (piece.len() + message.len() - before) as u32;
         if !fits {
             let is_first = self.next_bytes_max < self.message_bytes_max;
-            return Err(if is_first { DecodeStop::TooLarge } else { Fault::too_big("message too big").into() });
+            return Err(if is_first {
+                DecodeStop::TooLarge
+            } else {
+                WebSocketError::too_big("message too big").into()
+            });
         }
         let Some(message) = partial.message.take_if(|_| ends) else { return Ok(None) };
-        Ok(Some(FoundFrame { kind: FrameKind::Text, place: FramePlace::Own(message.finish()?) }))
+        Ok(Some(FoundFrame { kind: FrameKind::Text, place: PayloadLocation::Own(message.finish()?) }))
     }
 
-    fn partial_mut(&mut self) -> &mut Partial {
+    fn partial_mut(&mut self) -> &mut PartialInput {
         self.partial.get_or_insert_default()
     }
 }
 
-fn whole_message(piece: Range<usize>, input: &Input<'_>) -> Result<FoundFrame, Fault> {
-    match simdutf8::basic::from_utf8(input.piece(piece.clone())) {
-        Ok(_) => Ok(FoundFrame { kind: FrameKind::Text, place: FramePlace::Input(piece) }),
+fn validate_unfragmented_text(piece: Range<usize>, input: &Input<'_>) -> Result<FoundFrame, WebSocketError> {
+    match simdutf8::basic::from_utf8(input.slice(piece.clone())) {
+        Ok(_) => Ok(FoundFrame { kind: FrameKind::Text, place: PayloadLocation::Input(piece) }),
         Err(_) => Err(NOT_UTF8),
     }
 }
 
-fn deliver(found: FoundFrame, input: &mut [u8]) -> Incoming<'_> {
+fn to_incoming(found: FoundFrame, input: &mut [u8]) -> Incoming<'_> {
     let payload = match found.place {
-        FramePlace::Input(piece) => Payload::Lent(input.get_mut(piece).unwrap_or_default()),
-        FramePlace::Own(bytes) => Payload::Joined(bytes),
+        PayloadLocation::Input(piece) => Payload::Lent(input.get_mut(piece).unwrap_or_default()),
+        PayloadLocation::Own(bytes) => Payload::Joined(bytes),
     };
     match found.kind {
         FrameKind::Text => Incoming::Text(payload),
@@ -478,12 +486,14 @@ fn deliver(found: FoundFrame, input: &mut [u8]) -> Incoming<'_> {
     }
 }
 
-impl Rules {
+impl FrameRules {
     /// Decodes and checks a header. Also returns whether the frame begins a compressed message.
     #[inline]
     fn decode_head(self, bytes: &[u8]) -> Decoded<(FrameHead, bool), DecodeStop> {
-        let is_compressed = self.accepts_compressed && begins_compressed(bytes);
-        match decode_marked_head(bytes, is_compressed, |opcode, bytes| self.admit(opcode, bytes, is_compressed)) {
+        let is_compressed = self.accepts_compressed && starts_compressed_message(bytes);
+        match decode_head_with_compression(bytes, is_compressed, |opcode, bytes| {
+            self.check_frame(opcode, bytes, is_compressed)
+        }) {
             Decoded::Done { value, consumed } => Decoded::Done { value: (value, is_compressed), consumed },
             Decoded::Need => Decoded::Need,
             Decoded::Invalid(stop) => Decoded::Invalid(stop),
@@ -491,30 +501,32 @@ impl Rules {
     }
 
     /// Checks that a frame may follow here (§5.4), and that it is not too large.
-    fn admit(self, opcode: Opcode, payload_bytes: u64, is_compressed: bool) -> Result<(), DecodeStop> {
+    fn check_frame(self, opcode: Opcode, payload_bytes: u64, is_compressed: bool) -> Result<(), DecodeStop> {
         if opcode.is_control() || self.discards_messages {
             return Ok(());
         }
         let (before, is_compressed) = match (opcode, self.open) {
             (Opcode::Continuation, Some((bytes, is_compressed))) => (bytes as u64, is_compressed),
             (Opcode::Continuation, None) => {
-                return Err(Fault::protocol("continuation frame without a first frame").into());
+                return Err(WebSocketError::protocol("continuation frame without a first frame").into());
             }
-            (_, Some(_)) => return Err(Fault::protocol("a message began before the previous one ended").into()),
-            (Opcode::Binary, None) => return Err(Fault::not_text().into()),
+            (_, Some(_)) => {
+                return Err(WebSocketError::protocol("a message began before the previous one ended").into());
+            }
+            (Opcode::Binary, None) => return Err(WebSocketError::not_text().into()),
             (_, None) => (0, is_compressed),
         };
         // Deflate may enlarge its input slightly, so this is only a lower bound for a compressed message. Its exact
         // size is checked while inflating. The sum cannot overflow, because both terms are below 2^63.
         let bytes = if is_compressed { (payload_bytes / 8 * 7).saturating_sub(16) } else { before + payload_bytes };
         if bytes > self.message_bytes_max.into() {
-            return Err(Fault::too_big("message too big").into());
+            return Err(WebSocketError::too_big("message too big").into());
         }
         if bytes > self.next_bytes_max.into() { Err(DecodeStop::TooLarge) } else { Ok(()) }
     }
 }
 
-impl Partial {
+impl PartialInput {
     fn is_empty(&self) -> bool {
         self.head.len == 0 && self.frame.is_none() && self.message.is_none() && self.control.is_empty()
     }
@@ -522,7 +534,11 @@ impl Partial {
 
 impl PartialHead {
     /// Adds input byte by byte until the header is complete or invalid, in at most [`HEAD_BYTES_MAX`] steps.
-    fn complete(&mut self, input: &mut Input<'_>, rules: Rules) -> Result<Option<(FrameHead, bool)>, DecodeStop> {
+    fn try_complete(
+        &mut self,
+        input: &mut Input<'_>,
+        rules: FrameRules,
+    ) -> Result<Option<(FrameHead, bool)>, DecodeStop> {
         while let Some(&byte) = input.rest().first() {
             let Some(free) = self.bytes.get_mut(self.len) else { break };
             *free = byte;
@@ -545,12 +561,12 @@ impl PartialHead {
 
 impl OpenFrame {
     /// Consumes the available payload and unmasks it in place. Returns its range in the input.
-    fn take(&mut self, input: &mut Input<'_>) -> Range<usize> {
-        self.take_up_to(input, usize::MAX)
+    fn take_payload(&mut self, input: &mut Input<'_>) -> Range<usize> {
+        self.take_payload_up_to(input, usize::MAX)
     }
 
-    /// Takes at most `bytes_max` bytes of the payload, like [`Self::take`].
-    fn take_up_to(&mut self, input: &mut Input<'_>, bytes_max: usize) -> Range<usize> {
+    /// Takes at most `bytes_max` bytes of the payload, like [`Self::take_payload`].
+    fn take_payload_up_to(&mut self, input: &mut Input<'_>, bytes_max: usize) -> Range<usize> {
         let piece = input.at..input.at + self.left.min(input.rest().len()).min(bytes_max);
         if let Some(bytes) = input.bytes.get_mut(piece.clone()) {
             unmask(bytes, self.mask, self.taken);
@@ -571,7 +587,7 @@ impl Input<'_> {
         self.rest().is_empty()
     }
 
-    fn piece(&self, piece: Range<usize>) -> &[u8] {
+    fn slice(&self, piece: Range<usize>) -> &[u8] {
         self.bytes.get(piece).unwrap_or_default()
     }
 }

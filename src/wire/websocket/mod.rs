@@ -12,11 +12,12 @@ pub mod handshake;
 pub mod mask;
 pub mod message;
 
-mod assembly;
 #[cfg(fuzzing)]
 mod fuzzing;
+mod reassembly;
 
-pub use close::{CloseCode, Fault};
+pub use crate::wire::compat::websocket::*;
+pub use close::{CloseCode, WebSocketError};
 #[cfg(fuzzing)]
 pub use fuzzing::fuzz_websocket_deflate;
 pub use handshake::Handshake;

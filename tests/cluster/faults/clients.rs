@@ -15,7 +15,7 @@ use tungstenite::WebSocket;
 
 use crate::nats::TOKEN;
 use crate::support::{Relay, command, event, request};
-use crate::{after, replay};
+use crate::{replay, resume_after_param};
 
 const SESSIONS: [&str; 2] = ["s0", "s1"];
 /// The first consumers resume by position, and the others by cursor.
@@ -25,7 +25,7 @@ const PACE: Duration = Duration::from_millis(50);
 /// Allows for several NATS elections in a row.
 const RECOVERY_TIME: Duration = Duration::from_secs(90);
 
-type Attempt<T = ()> = Result<T, Box<dyn Error>>;
+type AttemptResult<T = ()> = Result<T, Box<dyn Error>>;
 
 #[derive(Default)]
 struct Ledger {
@@ -48,7 +48,7 @@ pub struct Workload {
 impl Workload {
     pub fn start(relays: Vec<SocketAddr>) -> Self {
         let ledger = Arc::new(Ledger::default());
-        let spawn = |client: fn(&Ledger, SocketAddr, usize) -> Attempt, index: usize| {
+        let spawn = |client: fn(&Ledger, SocketAddr, usize) -> AttemptResult, index: usize| {
             let (ledger, relays) = (Arc::clone(&ledger), relays.clone());
             thread::spawn(move || {
                 for relay in relays.into_iter().cycle().skip(index).take_while(|_| !ledger.is_over.load(SeqCst)) {
@@ -57,7 +57,7 @@ impl Workload {
                 }
             })
         };
-        let mut threads = vec![spawn(obey, 0), spawn(send_command, 1)];
+        let mut threads = vec![spawn(claim_and_record_commands, 0), spawn(send_command, 1)];
         threads.extend((0..SESSIONS.len()).map(|index| spawn(publish, index)));
         threads.extend((0..POSITION_CONSUMERS).map(|index| spawn(consume, index)));
         threads.extend((POSITION_CONSUMERS..CONSUMERS).map(|index| spawn(consume_by_cursor, index)));
@@ -88,9 +88,9 @@ impl Workload {
         self.ledger.is_over.store(true, SeqCst);
         self.threads.drain(..).for_each(|thread| thread.join().unwrap());
         for (session, accepted) in SESSIONS.iter().zip(&self.ledger.accepted) {
-            let expected: Vec<_> = (1..=accepted.load(SeqCst)).map(|seq| numbered(session, seq)).collect();
+            let expected: Vec<_> = (1..=accepted.load(SeqCst)).map(|seq| numbered_event(session, seq)).collect();
             for relay in relays {
-                let history = replay(relay, &after(&[session], 0));
+                let history = replay(relay, &resume_after_param(&[session], 0));
                 let wrong = (0..expected.len()).find(|at| history.get(*at) != expected.get(*at));
                 assert_eq!(wrong.map(|at| (&expected[at], history.get(at))), None);
             }
@@ -106,25 +106,25 @@ impl Drop for Workload {
     }
 }
 
-fn numbered(session: &str, seq: u64) -> String {
+fn numbered_event(session: &str, seq: u64) -> String {
     event(session, seq).id(&format!("{session}-{seq}")).build()
 }
 
-fn connect(relay: SocketAddr) -> Attempt<TcpStream> {
+fn connect(relay: SocketAddr) -> AttemptResult<TcpStream> {
     let stream = TcpStream::connect(relay)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(Duration::from_secs(1)))?;
     Ok(stream)
 }
 
-fn greet(relay: SocketAddr) -> Attempt<WebSocket<TcpStream>> {
+fn open_websocket(relay: SocketAddr) -> AttemptResult<WebSocket<TcpStream>> {
     let (mut socket, _) = tungstenite::client(format!("ws://{relay}/socket?access_token={TOKEN}"), connect(relay)?)?;
     socket.send(r#"{"type":"hello","versions":["0.1"],"role":"both"}"#.into())?;
-    read(&mut socket)?;
+    read_json(&mut socket)?;
     Ok(socket)
 }
 
-fn read(socket: &mut WebSocket<TcpStream>) -> Attempt<Value> {
+fn read_json(socket: &mut WebSocket<TcpStream>) -> AttemptResult<Value> {
     loop {
         if let tungstenite::Message::Text(text) = socket.read()? {
             return Ok(serde_json::from_str(&text).unwrap());
@@ -133,8 +133,8 @@ fn read(socket: &mut WebSocket<TcpStream>) -> Attempt<Value> {
 }
 
 /// Publishes the session's next event. Without a 202, the next attempt repeats it.
-fn publish(ledger: &Ledger, relay: SocketAddr, session: usize) -> Attempt {
-    let body = numbered(SESSIONS[session], ledger.accepted[session].load(SeqCst) + 1);
+fn publish(ledger: &Ledger, relay: SocketAddr, session: usize) -> AttemptResult {
+    let body = numbered_event(SESSIONS[session], ledger.accepted[session].load(SeqCst) + 1);
     let fields = [("Content-Type", "application/json"), ("Authorization", &format!("Bearer {TOKEN}"))];
     let (mut stream, mut status) = (connect(relay)?, [0; 12]);
     stream.write_all(&request("POST", "/events", &fields, body.as_bytes()))?;
@@ -145,8 +145,8 @@ fn publish(ledger: &Ledger, relay: SocketAddr, session: usize) -> Attempt {
 }
 
 /// Resumes and reads for a while. A publisher's retry may repeat an event, but none may be skipped or come early.
-fn consume(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> Attempt {
-    let (mut socket, received) = (greet(relay)?, &ledger.received[consumer]);
+fn consume(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> AttemptResult {
+    let (mut socket, received) = (open_websocket(relay)?, &ledger.received[consumer]);
     let from: Value = SESSIONS
         .iter()
         .zip(received)
@@ -156,7 +156,7 @@ fn consume(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> Attempt {
         json!({ "type": "subscribe", "id": "a", "filter": { "session": SESSIONS }, "from": from }).to_string().into(),
     )?;
     for _ in 0..30 << (3 * consumer) {
-        let frame = read(&mut socket)?;
+        let frame = read_json(&mut socket)?;
         if frame["type"] != "subscribed" && frame["type"] != "closing" {
             let seq = frame["seq"].as_u64().unwrap_or_else(|| panic!("unexpected {frame}"));
             let session = SESSIONS.iter().position(|session| frame["session"] == *session).unwrap();
@@ -168,13 +168,13 @@ fn consume(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> Attempt {
 }
 
 /// Like [`consume`], but names no session. NATS keeps every event of the run, so a gap notice is a violation too.
-fn consume_by_cursor(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> Attempt {
-    let (mut socket, mut cursor) = (greet(relay)?, ledger.cursors[consumer].lock().unwrap());
+fn consume_by_cursor(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> AttemptResult {
+    let (mut socket, mut cursor) = (open_websocket(relay)?, ledger.cursors[consumer].lock().unwrap());
     let subscribe = json!({ "type": "subscribe", "id": "a", "cursor": cursor.as_deref().unwrap_or("start") });
     socket.send(subscribe.to_string().into())?;
     let mut cursors_left = 10 << (4 * (consumer - POSITION_CONSUMERS));
     while cursors_left > 0 {
-        let frame = read(&mut socket)?;
+        let frame = read_json(&mut socket)?;
         assert!(frame["type"] != "gap" && frame["type"] != "error", "{frame} after {cursor:?} on {relay}");
         if let Some(text) = frame["cursor"].as_str() {
             *cursor = Some(text.to_owned());
@@ -192,12 +192,12 @@ fn consume_by_cursor(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> Att
 }
 
 /// Claims a session and records its commands. It stays through silence, so that it would see a late delivery.
-fn obey(ledger: &Ledger, relay: SocketAddr, _: usize) -> Attempt {
-    let mut socket = greet(relay)?;
-    socket.send(numbered("steered", 0).into())?;
+fn claim_and_record_commands(ledger: &Ledger, relay: SocketAddr, _: usize) -> AttemptResult {
+    let mut socket = open_websocket(relay)?;
+    socket.send(numbered_event("steered", 0).into())?;
     let is_timeout = |error: &tungstenite::Error| matches!(error, tungstenite::Error::Io(error) if error.kind() == std::io::ErrorKind::WouldBlock);
     while !ledger.is_over.load(SeqCst) {
-        match read(&mut socket) {
+        match read_json(&mut socket) {
             Ok(frame) if frame["type"] == "control.cancel" => {
                 let is_new = ledger.delivered_commands.lock().unwrap().insert(frame["id"].to_string());
                 assert!(is_new, "delivered twice: {frame}");
@@ -210,13 +210,13 @@ fn obey(ledger: &Ledger, relay: SocketAddr, _: usize) -> Attempt {
 }
 
 /// Sends one command. If the relay says that it was not delivered, the next attempt sends the same command again.
-fn send_command(ledger: &Ledger, relay: SocketAddr, _: usize) -> Attempt {
-    let mut socket = greet(relay)?;
+fn send_command(ledger: &Ledger, relay: SocketAddr, _: usize) -> AttemptResult {
+    let mut socket = open_websocket(relay)?;
     socket.get_ref().set_read_timeout(Some(Duration::from_secs(10)))?;
     let number = ledger.next_command.fetch_add(1, SeqCst);
     socket.send(command("control.cancel", "steered").id(&format!("c{number}")).build().into())?;
     socket.send(r#"{"type":"ping"}"#.into())?;
-    let answer = read(&mut socket)?;
+    let answer = read_json(&mut socket)?;
     if answer["type"] == "error" && !answer.to_string().contains("may have been delivered") {
         ledger.next_command.store(number, SeqCst);
     }

@@ -3,44 +3,46 @@
 use serde_json::Value;
 
 use super::check::events;
-use super::feed::{Feed, Item};
-use super::operation::{Start, Subscription, Token, Transport, View};
+use super::operation::{ReplayStart, Subscription, Token, Transport, View};
 use super::store::{Deployment, Settings, Store};
-use crate::cursors::client::{CursorStream, Received, replayed};
-use crate::support::{Http, Relay, Sse, Ws, event, numbered, query, request, unplaced, wait_until};
-use crate::{after, large_events, replay};
+use super::subscription_reader::{ReceivedItem, SubscriptionReader};
+use crate::cursors::client::{CursorMessage, CursorStream, replay_result};
+use crate::support::{
+    Http, Relay, Sse, Ws, event, event_without_seq, numbered_events, path_with_query, request, wait_until,
+};
+use crate::{large_events, replay, resume_after_param};
 
 /// Starts a relay on disk, and then one on NATS.
-fn durable(settings: &Settings) -> impl Iterator<Item = Deployment> {
+fn durable_deployments(settings: &Settings) -> impl Iterator<Item = Deployment> {
     [Store::Disk, Store::Nats].into_iter().map(|store| Deployment::start(store, settings))
 }
 
-fn history(relay: &Relay, parameters: &[(&str, &str)]) -> Value {
-    relay.get(&query("/history", parameters)).json()
+fn fetch_history(relay: &Relay, parameters: &[(&str, &str)]) -> Value {
+    relay.get(&path_with_query("/history", parameters)).json()
 }
 
 #[cfg(feature = "client")]
 fn run_client(relay: &Relay, arguments: &[&str]) -> Vec<String> {
-    let output = crate::support::program::expect_success(&mut crate::clients::client(relay, arguments));
+    let output = crate::support::program::expect_success(&mut crate::clients::client_command(relay, arguments));
     output.lines().map(str::to_owned).collect()
 }
 
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn a_session_that_left_memory_is_replayed_and_listed() {
-    for deployment in durable(&[]) {
-        let (relay, sent) = (&deployment.relay, numbered("s", 0..6));
-        let cursor = history(relay, &[("limit", "0")])["cursor"].take();
+    for deployment in durable_deployments(&[]) {
+        let (relay, sent) = (&deployment.relay, numbered_events("s", 0..6));
+        let cursor = fetch_history(relay, &[("limit", "0")])["cursor"].take();
         relay.publish(&sent);
         relay.publish(&Vec::from_iter((0..501).map(|number| event(&format!("other {number}"), 0).build())));
 
         #[cfg(feature = "client")]
         assert_eq!(run_client(relay, &["tail", "--session=s", "--no-follow"]), sent);
-        let resume = Subscription { view: View::default(), start: Start::Cursor(0), transport: Transport::Sse };
-        let items = Feed::open(relay, &resume, cursor.as_str().unwrap(), false).read(|_| false);
-        assert_eq!(items.iter().find(|item| matches!(item, Item::Gap(_))), None);
+        let resume = Subscription { view: View::default(), start: ReplayStart::Cursor(0), transport: Transport::Sse };
+        let items = SubscriptionReader::open(relay, &resume, cursor.as_str().unwrap(), false).read_until(|_| false);
+        assert_eq!(items.iter().find(|item| matches!(item, ReceivedItem::Gap(_))), None);
         assert_eq!(events(&items).count(), 507);
-        assert_eq!(history(relay, &[("limit", "1000")])["sessions"][501]["session"], "s");
+        assert_eq!(fetch_history(relay, &[("limit", "1000")])["sessions"][501]["session"], "s");
         assert_eq!(replay(relay, "all")[..6], sent);
     }
 }
@@ -49,59 +51,59 @@ fn a_session_that_left_memory_is_replayed_and_listed() {
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn pub_continues_the_numbering_of_an_expired_session() {
-    for mut deployment in durable(&[("AEP_MAX_SESSIONS", 1)]) {
+    for mut deployment in durable_deployments(&[("AEP_MAX_SESSIONS", 1)]) {
         let publish = |relay: &Relay| run_client(relay, &["pub", "--type=run.started", "--session=s"]);
         (0..3).for_each(|_| _ = publish(&deployment.relay));
         deployment.next_day();
         deployment.next_day();
-        wait_until("the session leaves memory", || deployment.relay.count("sessions") == 0);
+        wait_until("the session leaves memory", || deployment.relay.health_count("sessions") == 0);
         assert_eq!(replay(&deployment.relay, "all"), [""; 0]);
         if deployment.store == Store::Disk {
             deployment.restart(&[]);
         }
         let sent = publish(&deployment.relay);
-        assert_eq!(replay(&deployment.relay, &after(&["s"], 2)), sent);
-        assert_eq!(replay(&deployment.relay, &after(&["s"], 1)), ["replay-exhausted s 0:3", &sent[0]]);
+        assert_eq!(replay(&deployment.relay, &resume_after_param(&["s"], 2)), sent);
+        assert_eq!(replay(&deployment.relay, &resume_after_param(&["s"], 1)), ["replay-exhausted s 0:3", &sent[0]]);
     }
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_consumer_is_told_if_a_forgotten_session_starts_its_numbering_again() {
+fn a_consumer_is_notified_if_a_forgotten_session_restarts_its_numbering() {
     let mut deployment = Deployment::start(Store::Nats, &[]);
-    deployment.relay.publish(&numbered("s", 0..3));
+    deployment.relay.publish(&numbered_events("s", 0..3));
     deployment.next_day();
     deployment.next_day();
     deployment.restart(&[]);
-    deployment.relay.publish(&numbered("s", 0..1));
-    let answer = replay(&deployment.relay, &after(&["s"], 2));
+    deployment.relay.publish(&numbered_events("s", 0..1));
+    let answer = replay(&deployment.relay, &resume_after_param(&["s"], 2));
     assert!(answer.first().is_some_and(|first| first.starts_with("replay-exhausted s ")), "{answer:?}");
 }
 
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn an_event_without_a_position_is_replayed_after_the_events_before_it_have_expired() {
-    for mut deployment in durable(&[("AEP_BUFFER", 1)]) {
-        deployment.relay.publish(&numbered("s", 0..3));
+    for mut deployment in durable_deployments(&[("AEP_BUFFER", 1)]) {
+        deployment.relay.publish(&numbered_events("s", 0..3));
         deployment.next_day();
-        let sent = [unplaced("attention.routed", "s").build(), event("s", 3).build()];
+        let sent = [event_without_seq("attention.routed", "s").build(), event("s", 3).build()];
         deployment.relay.publish(&sent);
         deployment.next_day();
         wait_until("the first events expire", || replay(&deployment.relay, "all") == sent);
-        assert_eq!(replay(&deployment.relay, &after(&["s"], 2)), sent, "{:?}", deployment.store);
+        assert_eq!(replay(&deployment.relay, &resume_after_param(&["s"], 2)), sent, "{:?}", deployment.store);
     }
 }
 
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn a_cache_that_has_only_seen_a_late_event_does_not_hide_higher_positions() {
-    for mut deployment in durable(&[]) {
-        let mut sent = numbered("s", 2..5);
+    for mut deployment in durable_deployments(&[]) {
+        let mut sent = numbered_events("s", 2..5);
         deployment.relay.publish(&sent);
         deployment.restart(&[("AEP_BUFFER", 1)]);
-        sent.push(unplaced("attention.routed", "s").build());
+        sent.push(event_without_seq("attention.routed", "s").build());
         deployment.relay.publish(&[event("s", 1).build(), sent[3].clone()]);
-        assert_eq!(replay(&deployment.relay, &after(&["s"], 2)), sent[1..], "{:?}", deployment.store);
+        assert_eq!(replay(&deployment.relay, &resume_after_param(&["s"], 2)), sent[1..], "{:?}", deployment.store);
     }
 }
 
@@ -115,7 +117,7 @@ fn publish_filler(relay: &Relay) {
 /// Waits until a resume from `cursor` gets a gap, and checks that a resume of the session `s` alone gets one too.
 #[track_caller]
 fn expect_gap(relay: &Relay, cursor: &str) {
-    let gaps = |filter| CursorStream::resume(relay, filter, cursor).replay().gaps;
+    let gaps = |filter| CursorStream::resume(relay, filter, cursor).read_replay().gaps;
     wait_until("the cursor gets a gap", || gaps("{}") == ["evicted"]);
     assert_eq!(gaps(r#"{"session":"s"}"#), ["evicted"]);
 }
@@ -123,13 +125,13 @@ fn expect_gap(relay: &Relay, cursor: &str) {
 /// Only a read of the session could tell such an event from a publisher's retry.
 #[test]
 #[ignore = "needs nats-server"]
-fn a_very_late_event_that_expires_unread_is_a_gap() {
-    for later in [Vec::new(), numbered("s", 6..7), numbered("s", 100..101)] {
+fn a_very_late_event_that_expires_unread_causes_a_gap_notice() {
+    for later in [Vec::new(), numbered_events("s", 6..7), numbered_events("s", 100..101)] {
         let mut deployment = Deployment::start(Store::Nats, &[]);
-        let mut sent = numbered("s", 0..100);
+        let mut sent = numbered_events("s", 0..100);
         let late = sent.remove(5);
         deployment.relay.publish(&sent);
-        let cursor = CursorStream::now(&deployment.relay, "{}").cursor;
+        let cursor = CursorStream::open_at_now(&deployment.relay, "{}").cursor;
         deployment.relay.publish(&[late]);
         deployment.next_day();
         deployment.relay.publish(&later);
@@ -141,31 +143,32 @@ fn a_very_late_event_that_expires_unread_is_a_gap() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn expiry_is_a_gap_in_a_session_that_a_restarted_relay_has_refilled_in_part() {
+fn expiry_causes_a_gap_notice_in_a_session_partly_reloaded_after_a_restart() {
     let mut deployment = Deployment::start(Store::Nats, SMALL_MEMORY);
-    deployment.relay.publish(&numbered("s", 0..3));
+    deployment.relay.publish(&numbered_events("s", 0..3));
     publish_filler(&deployment.relay);
-    let cursor = CursorStream::now(&deployment.relay, "{}").cursor;
-    deployment.relay.publish(&[event("s", 3).build(), unplaced("attention.routed", "s").build()]);
+    let cursor = CursorStream::open_at_now(&deployment.relay, "{}").cursor;
+    deployment.relay.publish(&[event("s", 3).build(), event_without_seq("attention.routed", "s").build()]);
     deployment.restart(SMALL_MEMORY);
     // This list waits for the index, and reads nothing of `s`.
-    history(&deployment.relay, &[("filter", r#"{"session":["filler","absent"]}"#)]);
+    fetch_history(&deployment.relay, &[("filter", r#"{"session":["filler","absent"]}"#)]);
     deployment.next_day();
     deployment.next_day();
-    wait_until("the sessions expire", || deployment.relay.count("sessions") == 0);
+    wait_until("the sessions expire", || deployment.relay.health_count("sessions") == 0);
     expect_gap(&deployment.relay, &cursor);
 }
 
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn a_cache_does_not_reveal_the_position_of_a_session_that_another_agent_began() {
-    for mut deployment in durable(SMALL_MEMORY) {
+    for mut deployment in durable_deployments(SMALL_MEMORY) {
         deployment.relay.publish(&[event("s", 0).agent("tester").build()]);
         publish_filler(&deployment.relay);
         deployment.restart(SMALL_MEMORY);
         deployment.relay.publish(&[event("s", 1).agent("coder").build(), event("s", 2).agent("tester").build()]);
         let last = |token: Token| {
-            let target = query("/history", &[("session", "s"), ("limit", "0"), ("access_token", &token.secret())]);
+            let target =
+                path_with_query("/history", &[("session", "s"), ("limit", "0"), ("access_token", &token.secret())]);
             Http::exchange(&deployment.relay, request("GET", &target, &[], b"")).1.json()["last"].take()
         };
         assert_eq!(last(Token::Agent), Value::Null, "{:?}", deployment.store);
@@ -177,7 +180,7 @@ fn a_cache_does_not_reveal_the_position_of_a_session_that_another_agent_began() 
 #[ignore = "needs nats-server"]
 fn a_live_replay_of_all_sessions_reads_only_memory_in_a_cluster() {
     let Deployment { relay, .. } = &Deployment::start(Store::Nats, &[("AEP_BUFFER", 2)]);
-    let sent = numbered("s", 0..7);
+    let sent = numbered_events("s", 0..7);
     relay.publish(&sent[..6]);
     let mut consumer = Sse::subscribe(relay, &[("from", "all")]);
     consumer.expect(&sent[4..6]);
@@ -191,14 +194,14 @@ fn a_live_replay_of_all_sessions_reads_only_memory_in_a_cluster() {
 #[ignore = "needs nats-server"]
 fn consumers_that_resume_from_about_the_same_place_share_one_read_from_nats() {
     let Deployment { relay, .. } = &Deployment::start(Store::Nats, &[("AEP_BUFFER", 1)]);
-    let sent = numbered("s", 0..30);
+    let sent = numbered_events("s", 0..30);
     let mut cursors = Vec::new();
     for event in sent.chunks(1) {
-        cursors.push(CursorStream::now(relay, "{}").cursor);
+        cursors.push(CursorStream::open_at_now(relay, "{}").cursor);
         relay.publish(event);
     }
     for (first, cursor) in cursors[..20].iter().enumerate() {
-        assert_eq!(CursorStream::resume(relay, "{}", cursor).replay(), replayed(&[], &sent[first..]));
+        assert_eq!(CursorStream::resume(relay, "{}", cursor).read_replay(), replay_result(&[], &sent[first..]));
     }
     assert_eq!(relay.metric("cluster_cold_reads", ""), 1);
 }
@@ -209,11 +212,11 @@ fn a_second_loss_during_a_replay_gets_its_own_gap() {
     let Deployment { relay, .. } =
         &Deployment::start(Store::Disk, &[("AEP_HISTORY_BYTES", 24 << 20), ("AEP_BUFFER", 2)]);
     let publish = |seqs| large_events("s", seqs, 40_000).chunks(10).for_each(|batch| relay.publish(batch));
-    let cursor = history(relay, &[("limit", "0")])["cursor"].take();
+    let cursor = fetch_history(relay, &[("limit", "0")])["cursor"].take();
     publish(0..700);
     let mut slow = CursorStream::resume(relay, "{}", cursor.as_str().unwrap());
-    let mut notices = std::iter::from_fn(|| slow.message().filter(|message| *message != Received::Live))
-        .filter(|message| matches!(message, Received::Notice(name, _) if name == "gap"));
+    let mut notices = std::iter::from_fn(|| slow.next_message().filter(|message| *message != CursorMessage::Live))
+        .filter(|message| matches!(message, CursorMessage::Notice(name, _) if name == "gap"));
     assert!(notices.next().is_some());
     publish(700..1000);
     assert!(notices.next().is_some());
@@ -226,11 +229,11 @@ fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
         let relay = &deployment.relay;
         let capabilities = relay.get("/events").json()["capabilities"].take();
         let mut socket = Ws::connect(relay);
-        socket.text(r#"{"type":"hello","versions":["0.1"]}"#);
-        assert_eq!(socket.json()["capabilities"], capabilities);
+        socket.send_text(r#"{"type":"hello","versions":["0.1"]}"#);
+        assert_eq!(socket.read_json()["capabilities"], capabilities);
         assert_eq!(capabilities["experimental"]["history"]["indexed"] == true, deployment.store == Store::Disk);
 
-        relay.publish(&numbered("s", 0..100));
+        relay.publish(&numbered_events("s", 0..100));
         let advertised = capabilities["replay"]["buffer"].as_u64().unwrap();
         assert_eq!(replay(relay, "all").len() as u64, advertised.min(100), "{:?}", deployment.store);
     }
@@ -239,7 +242,7 @@ fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn a_read_stops_when_its_client_leaves() {
-    for deployment in durable(&[("AEP_BUFFER", 1), ("AEP_CORES", 1), ("AEP_CLUSTER_COLD_BYTES", 3 << 20)]) {
+    for deployment in durable_deployments(&[("AEP_BUFFER", 1), ("AEP_CORES", 1), ("AEP_CLUSTER_COLD_BYTES", 3 << 20)]) {
         let relay = &deployment.relay;
         (0..200).for_each(|number| relay.publish(&large_events(&number.to_string(), 0..50, 1000)));
         let metric = if deployment.store == Store::Disk { "history_pages" } else { "cluster_cold_reads" };
@@ -253,7 +256,7 @@ fn a_read_stops_when_its_client_leaves() {
         let scan = count_reads_of_scan();
         let abandon = |path, parameter| {
             let first = relay.metric(metric, "");
-            let target = query(path, &[filter, parameter, ("access_token", relay.token().unwrap())]);
+            let target = path_with_query(path, &[filter, parameter, ("access_token", relay.token().unwrap())]);
             let mut client = Http::connect(relay);
             client.send(request("GET", &target, &[], b""));
             wait_until("the read begins", || relay.metric(metric, "") > first);

@@ -5,38 +5,38 @@
 
 mod check;
 mod examples;
-mod feed;
+mod generator;
 mod index_limits;
 mod operation;
 mod questions;
 mod reference;
 mod run;
-mod script;
 mod store;
+mod subscription_reader;
 
 use std::thread;
 
-use crate::random::setting;
+use crate::random::number_from_env;
 use store::{Deployment, Store};
 
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn every_store_answers_like_the_model() {
-    compare_stores(setting("MODEL_SEED", 1));
+    compare_stores(number_from_env("MODEL_SEED", 1));
 }
 
 /// Seed 8 holds a notice back until an event without `seq`. In seed 13, the cache lacks a session's first agent.
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
-fn scoped_tokens_get_the_same_answers_in_rare_cases() {
+fn scoped_tokens_get_the_same_responses_on_every_store_in_rare_cases() {
     [8, 13].into_iter().for_each(compare_stores);
 }
 
 fn compare_stores(seed: u64) {
-    let operations = script::generate(seed, setting("MODEL_ROUNDS", 8));
+    let operations = generator::generate(seed, number_from_env("MODEL_ROUNDS", 8));
     thread::scope(|scope| {
-        for store in Store::chosen() {
-            let deployment = Deployment::start(store, &run::settings(store, script::FIRST_SHAPE));
+        for store in Store::selected_by_env() {
+            let deployment = Deployment::start(store, &run::settings(store, generator::FIRST_SHAPE));
             scope.spawn(|| run::run(deployment, &operations));
         }
     });

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::random::Random;
-use crate::support::{Http, Relay, query, request, unplaced};
+use crate::support::{Http, Relay, event_without_seq, path_with_query, request};
 
 /// An epoch and a sequence number.
 pub type Position = (u64, u64);
@@ -22,12 +22,12 @@ pub struct Event {
 }
 
 impl Event {
-    pub fn text(&self) -> String {
-        let event = unplaced(self.kind, &self.session)
+    pub fn to_json_text(&self) -> String {
+        let event = event_without_seq(self.kind, &self.session)
             .id(&self.id.to_string())
             .agent(self.agent)
             .severity(self.severity)
-            .text("time", &timestamp(self.second))
+            .string_field("time", &timestamp(self.second))
             .data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(self.padding)));
         match self.position {
             Some((epoch, seq)) => event.epoch(epoch).field("seq", &seq.to_string()).build(),
@@ -43,9 +43,9 @@ pub fn timestamp(second: u64) -> String {
 
 /// A filter or a read grant: the allowed values of some attributes. A value that ends in `*` is a prefix.
 #[derive(Debug, Clone, Default)]
-pub struct Rules(pub Vec<(&'static str, Vec<String>)>);
+pub struct AttributeRules(pub Vec<(&'static str, Vec<String>)>);
 
-impl Rules {
+impl AttributeRules {
     pub fn with(mut self, attribute: &'static str, values: &[impl ToString]) -> Self {
         self.0.push((attribute, values.iter().map(ToString::to_string).collect()));
         self
@@ -66,7 +66,7 @@ impl Rules {
             .all(|(attribute, value)| self.allows(attribute, value))
     }
 
-    pub fn json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         self.0.iter().map(|(name, values)| (*name, json!(values))).collect()
     }
 }
@@ -87,8 +87,8 @@ impl Token {
     pub const SCOPED: [Self; 4] = [Self::Prefix, Self::Named, Self::Agent, Self::Kind];
     pub const CONFIGURED: [Self; 5] = [Self::Prefix, Self::Named, Self::Agent, Self::Kind, Self::Approver];
 
-    pub fn grant(self) -> Rules {
-        let rules = Rules::default();
+    pub fn read_grant(self) -> AttributeRules {
+        let rules = AttributeRules::default();
         match self {
             Self::Main => rules,
             Self::Prefix => rules.with("session", &["a-*"]),
@@ -101,7 +101,7 @@ impl Token {
 
     /// Returns all grants of a scoped token, as the configuration states them.
     pub fn grants(self) -> Value {
-        let filter = self.grant().json();
+        let filter = self.read_grant().to_json();
         if self != Self::Approver {
             return json!({ "read": [{ "filter": filter }] });
         }
@@ -124,22 +124,22 @@ impl Token {
 #[derive(Debug, Clone, Default)]
 pub struct View {
     pub token: Token,
-    pub filter: Rules,
+    pub filter: AttributeRules,
 }
 
 impl View {
     pub fn matches(&self, event: &Event) -> bool {
-        self.filter.matches(event) && self.token.grant().matches(event)
+        self.filter.matches(event) && self.token.read_grant().matches(event)
     }
 
-    pub fn admits(&self, session: &str) -> bool {
-        self.filter.allows("session", session) && self.token.grant().allows("session", session)
+    pub fn allows_session(&self, session: &str) -> bool {
+        self.filter.allows("session", session) && self.token.read_grant().allows("session", session)
     }
 }
 
 /// Where a replay begins.
 #[derive(Debug, Clone)]
-pub enum Start {
+pub enum ReplayStart {
     /// `live=0` alone.
     Unspecified,
     FromAll,
@@ -159,13 +159,13 @@ pub enum Transport {
 #[derive(Debug, Clone)]
 pub struct Subscription {
     pub view: View,
-    pub start: Start,
+    pub start: ReplayStart,
     pub transport: Transport,
 }
 
 /// A request to `/history` or `/questions`, which is read to its last page.
 #[derive(Debug, Clone, Default)]
-pub struct Listing {
+pub struct ListRequest {
     pub view: View,
     pub session: Option<String>,
     pub limit: usize,
@@ -173,15 +173,15 @@ pub struct Listing {
     pub until: Option<u64>,
 }
 
-impl Listing {
+impl ListRequest {
     pub fn matches(&self, event: &Event) -> bool {
         self.view.matches(event) && (self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX)).contains(&event.second)
     }
 
     /// Requests one page from `path`, with some more parameters.
-    pub fn page(&self, relay: &Relay, path: &str, more: &[(&str, Option<&str>)]) -> Value {
+    pub fn fetch_page(&self, relay: &Relay, path: &str, more: &[(&str, Option<&str>)]) -> Value {
         let values = [
-            ("filter", Some(self.view.filter.json().to_string())),
+            ("filter", Some(self.view.filter.to_json().to_string())),
             ("session", self.session.clone()),
             ("limit", Some(self.limit.to_string())),
             ("since", self.since.map(timestamp)),
@@ -190,7 +190,7 @@ impl Listing {
         ];
         let all = values.iter().map(|(name, value)| (*name, value.as_deref())).chain(more.iter().copied());
         let parameters: Vec<_> = all.filter_map(|(name, value)| Some((name, value?))).collect();
-        let target = query(path, &parameters);
+        let target = path_with_query(path, &parameters);
         let (_, response) = Http::exchange(relay, request("GET", &target, &[], b""));
         assert_eq!(response.status, 200, "{target}: {}", response.text());
         response.json()
@@ -199,15 +199,15 @@ impl Listing {
 
 /// The settings of a relay process that must not affect its answers.
 #[derive(Debug, Clone, Copy)]
-pub struct Shape {
+pub struct ProcessSettings {
     pub cores: usize,
     pub cached_events: usize,
     pub cached_sessions: usize,
     pub has_few_bytes: bool,
 }
 
-impl Shape {
-    pub fn pick(random: &mut Random) -> Self {
+impl ProcessSettings {
+    pub fn random(random: &mut Random) -> Self {
         Self {
             cores: random.pick(&[1, 1, 2, 3, 7]),
             cached_events: random.pick(&[1, 5, 10_000]),
@@ -226,9 +226,9 @@ pub enum Operation {
     Interrupt(Subscription, usize),
     /// Reads the replay of a live stream, and then publishes an event that the stream must deliver.
     Follow(Subscription, Event),
-    List(Listing),
-    Restart(Shape),
-    Kill(Shape),
+    List(ListRequest),
+    Restart(ProcessSettings),
+    Kill(ProcessSettings),
     /// Begins a new day. The events of the day before yesterday expire.
     NextDay,
 }

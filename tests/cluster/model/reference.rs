@@ -10,13 +10,13 @@ pub const MEMORY_SESSIONS: usize = 8;
 
 /// Whether a consumer gets a notice. It is optional only where the relay may have forgotten what it lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Notice {
+pub enum ExpectedNotice {
     Required,
     Optional,
     Forbidden,
 }
 
-impl Notice {
+impl ExpectedNotice {
     fn new(has_missed: bool, is_in_doubt: bool) -> Self {
         match (has_missed, is_in_doubt) {
             (true, _) => Self::Required,
@@ -64,7 +64,7 @@ impl Model {
     }
 
     /// Returns the model's equivalent of a cursor.
-    pub fn end(&self) -> usize {
+    pub fn end_cursor(&self) -> usize {
         self.records.len()
     }
 
@@ -72,14 +72,14 @@ impl Model {
     pub fn publish(&mut self, batch: &[Event]) -> usize {
         let mut written = std::collections::BTreeSet::new();
         for event in batch {
-            let held = self.held(&event.session);
+            let held = self.retained_records(&event.session);
             let is_duplicate = held.iter().any(|record| record.event.id == event.id);
-            let placement = event.position.or_else(|| self.highest(&event.session));
-            let (text, arrival) = (event.text(), self.end());
+            let placement = event.position.or_else(|| self.highest_position(&event.session));
+            let (text, arrival) = (event.to_json_text(), self.end_cursor());
             self.records.push(Record { event: event.clone(), text, arrival, placement, is_duplicate, is_lost: false });
             if !is_duplicate {
                 written.insert(&event.session);
-                self.make_newest(&event.session);
+                self.mark_most_recent(&event.session);
             }
             if self.store == Store::Memory {
                 self.evict(&event.session, MEMORY_EVENTS);
@@ -91,120 +91,132 @@ impl Model {
         written.len()
     }
 
-    pub fn make_newest(&mut self, session: &str) {
+    pub fn mark_most_recent(&mut self, session: &str) {
         self.recency.retain(|other| other != session);
         self.recency.push(session.to_owned());
     }
 
     fn evict(&mut self, session: &str, kept: usize) {
-        let evicted: Vec<usize> = self.held(session).iter().rev().skip(kept).map(|record| record.arrival).collect();
+        let evicted: Vec<usize> =
+            self.retained_records(session).iter().rev().skip(kept).map(|record| record.arrival).collect();
         evicted.into_iter().for_each(|arrival| self.records[arrival].is_lost = true);
     }
 
     pub fn next_day(&mut self) {
         if self.store != Store::Memory {
-            (self.expired, self.before_today) = (self.before_today, Some(self.end()));
+            (self.expired, self.before_today) = (self.before_today, Some(self.end_cursor()));
             self.records[..self.expired.unwrap_or(0)].iter_mut().for_each(|record| record.is_lost = true);
         }
     }
 
     pub fn restart(&mut self) {
-        self.before_start = Some(self.end());
+        self.before_start = Some(self.end_cursor());
     }
 
     /// Returns the number of lost records that a cluster relay may never have seen. It can be 0, because the stream also
     /// holds heartbeats.
-    fn forgotten(&self) -> Option<usize> {
+    fn forgotten_record_count(&self) -> Option<usize> {
         self.expired.min(self.before_start).filter(|_| self.store == Store::Nats)
     }
 
     pub fn may_have_forgotten(&self, session: &str) -> bool {
-        self.ever(session).any(|record| Some(record.arrival) < self.forgotten())
+        self.all_session_records(session).any(|record| Some(record.arrival) < self.forgotten_record_count())
     }
 
     /// Returns the events after a cursor in order of arrival, including the lost ones.
-    pub fn after(&self, cursor: usize) -> impl Iterator<Item = &Record> {
+    pub fn records_after(&self, cursor: usize) -> impl Iterator<Item = &Record> {
         self.records[cursor..].iter().filter(|record| !record.is_duplicate)
     }
 
     /// Returns the duplicates that a cluster may take for new events.
-    pub fn repeatable(&self, cursor: usize) -> impl Iterator<Item = &Record> {
+    pub fn repeatable_duplicates(&self, cursor: usize) -> impl Iterator<Item = &Record> {
         self.records[cursor..].iter().filter(|record| record.is_duplicate && self.store == Store::Nats)
     }
 
-    pub fn ever(&self, session: &str) -> impl Iterator<Item = &Record> {
-        self.after(0).filter(move |record| record.event.session == session)
+    pub fn all_session_records(&self, session: &str) -> impl Iterator<Item = &Record> {
+        self.records_after(0).filter(move |record| record.event.session == session)
     }
 
     /// Returns the events that a session still has, by position.
-    pub fn held(&self, session: &str) -> Vec<&Record> {
-        let mut held: Vec<_> = self.ever(session).filter(|record| !record.is_lost).collect();
+    pub fn retained_records(&self, session: &str) -> Vec<&Record> {
+        let mut held: Vec<_> = self.all_session_records(session).filter(|record| !record.is_lost).collect();
         held.sort_by_key(|record| record.placement);
         held
     }
 
     /// Returns the sessions that have events, least recently written first.
     pub fn sessions(&self) -> Vec<String> {
-        self.recency.iter().filter(|session| !self.held(session).is_empty()).cloned().collect()
+        self.recency.iter().filter(|session| !self.retained_records(session).is_empty()).cloned().collect()
     }
 
-    pub fn highest(&self, session: &str) -> Option<Position> {
-        self.ever(session).filter_map(|record| record.event.position).max()
+    pub fn highest_position(&self, session: &str) -> Option<Position> {
+        self.all_session_records(session).filter_map(|record| record.event.position).max()
     }
 
-    pub fn gap(&self, view: &View, cursor: usize) -> Notice {
-        let is_missed = |record: &Record| record.is_lost && view.admits(&record.event.session);
-        let is_beyond_memory = Some(cursor) <= self.forgotten();
+    pub fn expected_gap_notice(&self, view: &View, cursor: usize) -> ExpectedNotice {
+        let is_missed = |record: &Record| record.is_lost && view.allows_session(&record.event.session);
+        let is_beyond_memory = Some(cursor) <= self.forgotten_record_count();
         // A cluster relay does not know which of a session's records was the last that NATS discarded.
-        let is_partly_lost = |record: &Record| is_missed(record) && !self.held(&record.event.session).is_empty();
+        let is_partly_lost =
+            |record: &Record| is_missed(record) && !self.retained_records(&record.event.session).is_empty();
         let is_unplaced =
-            self.store == Store::Nats && Some(cursor) <= self.expired && self.after(0).any(is_partly_lost);
+            self.store == Store::Nats && Some(cursor) <= self.expired && self.records_after(0).any(is_partly_lost);
         // A gap that depended on the names in the filter would let such a token confirm that a session exists.
         let names_hidden_session = view.filter.values("session").unwrap_or_default().iter().any(|name| {
-            view.admits(name)
-                && (!self.reveals(view.token, name) || (view.token == Token::Agent && self.may_have_forgotten(name)))
+            view.allows_session(name)
+                && (!self.is_session_visible(view.token, name)
+                    || (view.token == Token::Agent && self.may_have_forgotten(name)))
         });
-        let is_masked = names_hidden_session && self.gap(&View::default(), cursor) != Notice::Forbidden;
-        let is_in_doubt = is_beyond_memory || is_masked || is_unplaced || self.repeatable(cursor).any(is_missed);
-        Notice::new(self.after(cursor).any(is_missed), is_in_doubt)
+        let is_masked =
+            names_hidden_session && self.expected_gap_notice(&View::default(), cursor) != ExpectedNotice::Forbidden;
+        let is_in_doubt =
+            is_beyond_memory || is_masked || is_unplaced || self.repeatable_duplicates(cursor).any(is_missed);
+        ExpectedNotice::new(self.records_after(cursor).any(is_missed), is_in_doubt)
     }
 
     /// Returns whether a resume gets `replay-exhausted`. `gets_events` says whether it gets an event of the session.
-    pub fn exhausted(&self, token: Token, session: &str, from: Position, gets_events: bool) -> Notice {
-        let lowest = self.ever(session).filter_map(|record| record.event.position).min();
+    pub fn expected_exhausted_notice(
+        &self,
+        token: Token,
+        session: &str,
+        from: Position,
+        gets_events: bool,
+    ) -> ExpectedNotice {
+        let lowest = self.all_session_records(session).filter_map(|record| record.event.position).min();
         // If the consumer's position or the next arrived after the forgotten events, nothing suggests their loss.
-        let is_known = |record: &Record| Some(record.arrival) >= self.forgotten();
+        let is_known = |record: &Record| Some(record.arrival) >= self.forgotten_record_count();
         let is_adjacent = |record: &Record| [Some(from), Some((from.0, from.1 + 1))].contains(&record.event.position);
-        let knows_position = self.ever(session).any(|record| is_known(record) && is_adjacent(record));
+        let knows_position = self.all_session_records(session).any(|record| is_known(record) && is_adjacent(record));
         let is_noticeable = |record: &Record| record.is_lost && (is_known(record) || !knows_position);
         let has_missed = lowest > Some((from.0, from.1 + 1))
-            || self.ever(session).any(|record| is_noticeable(record) && record.is_after(from));
+            || self.all_session_records(session).any(|record| is_noticeable(record) && record.is_after(from));
         let is_forgotten = self.may_have_forgotten(session);
-        let is_ahead = self.forgotten().is_some() && Some(from) > self.highest(session);
-        let notice = Notice::new(has_missed, is_forgotten || is_ahead);
+        let is_ahead = self.forgotten_record_count().is_some() && Some(from) > self.highest_position(session);
+        let notice = ExpectedNotice::new(has_missed, is_forgotten || is_ahead);
         match token {
             _ if gets_events => notice,
-            Token::Agent if is_forgotten => Notice::Optional,
-            _ if self.reveals(token, session) => notice,
-            _ => Notice::Forbidden,
+            Token::Agent if is_forgotten => ExpectedNotice::Optional,
+            _ if self.is_session_visible(token, session) => notice,
+            _ => ExpectedNotice::Forbidden,
         }
     }
 
     /// Returns whether a token may learn of a session without receiving one of its events.
-    pub fn reveals(&self, token: Token, session: &str) -> bool {
+    pub fn is_session_visible(&self, token: Token, session: &str) -> bool {
         match token {
-            Token::Main | Token::Prefix | Token::Named => token.grant().allows("session", session),
-            Token::Agent => {
-                self.ever(session).next().is_some_and(|first| token.grant().allows("agent", first.event.agent))
-            }
+            Token::Main | Token::Prefix | Token::Named => token.read_grant().allows("session", session),
+            Token::Agent => self
+                .all_session_records(session)
+                .next()
+                .is_some_and(|first| token.read_grant().allows("agent", first.event.agent)),
             Token::Kind | Token::Approver => false,
         }
     }
 
     /// Returns the position that `replay-exhausted` names, or `None` if the relay may have to guess it.
-    pub fn earliest(&self, session: &str, from: Position) -> Option<Position> {
-        let (epoch, seq) = self.highest(session).filter(|highest| from <= *highest)?;
-        let lowest_held = self.held(session).iter().find_map(|record| record.event.position);
+    pub fn earliest_position(&self, session: &str, from: Position) -> Option<Position> {
+        let (epoch, seq) = self.highest_position(session).filter(|highest| from <= *highest)?;
+        let lowest_held = self.retained_records(session).iter().find_map(|record| record.event.position);
         lowest_held.or((!self.may_have_forgotten(session)).then_some((epoch, seq + 1)))
     }
 }

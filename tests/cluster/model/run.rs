@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::check::{ExpectedReplay, Verdict, check_pages, events, same};
-use super::feed::{Feed, Item};
+use super::check::{CheckResult, ExpectedReplay, check_equal, check_pages, events};
 use super::operation::*;
 use super::reference::{MEMORY_EVENTS, MEMORY_SESSIONS, Model};
 use super::store::{Deployment, Store};
+use super::subscription_reader::{ReceivedItem, SubscriptionReader};
 use crate::support::DEADLINE;
 
 const BODY_BYTES: usize = 32 << 10;
 /// A run continues after a wrong answer, until it has found this many.
 const DIFFERENCES_MAX: usize = 10;
 
-pub fn settings(store: Store, shape: Shape) -> Vec<(&'static str, usize)> {
+pub fn settings(store: Store, shape: ProcessSettings) -> Vec<(&'static str, usize)> {
     let mut settings = vec![("AEP_CORES", shape.cores), ("AEP_MAX_FROM", 1000), ("AEP_MAX_BODY", BODY_BYTES)];
     if store == Store::Memory {
         settings.extend([("AEP_BUFFER", MEMORY_EVENTS), ("AEP_MAX_SESSIONS", MEMORY_SESSIONS)]);
@@ -35,10 +35,12 @@ pub fn run(deployment: Deployment, operations: &[Operation]) {
     eprintln!("the operations on {store:?} are listed in {}", path.display());
     let mut journal = File::create(path).unwrap();
     let mut run = Run { deployment, model: Model::new(store), cursors: Vec::new() };
-    run.list(&Listing::default()).unwrap();
+    run.check_list(&ListRequest::default()).unwrap();
     let mut differences = 0;
     for (step, operation) in operations.iter().enumerate() {
-        journal.write_all(format!("{step} after {} events: {operation:?}\n", run.model.end()).as_bytes()).unwrap();
+        journal
+            .write_all(format!("{step} after {} events: {operation:?}\n", run.model.end_cursor()).as_bytes())
+            .unwrap();
         if let Err(difference) = run.apply(operation) {
             eprintln!("\n{store:?} differs from the model at step {step}\n{operation:?}\n{difference}");
             differences += 1;
@@ -62,43 +64,43 @@ struct Run {
 }
 
 impl Run {
-    fn apply(&mut self, operation: &Operation) -> Verdict {
+    fn apply(&mut self, operation: &Operation) -> CheckResult {
         match operation {
             Operation::Publish(batch) => self.publish(batch),
-            Operation::Replay(subscription) => self.replay(subscription).map(|items| self.save_cursor(&items)),
-            Operation::Interrupt(subscription, count) => self.interrupt(subscription, *count),
-            Operation::Follow(subscription, event) => self.follow(subscription, event),
-            Operation::List(listing) => self.list(listing),
+            Operation::Replay(subscription) => self.check_replay(subscription).map(|items| self.save_cursor(&items)),
+            Operation::Interrupt(subscription, count) => self.check_interrupted_replay(subscription, *count),
+            Operation::Follow(subscription, event) => self.check_replay_then_live(subscription, event),
+            Operation::List(listing) => self.check_list(listing),
             Operation::Restart(shape) => self.restart(*shape),
             Operation::Kill(shape) => self.kill(*shape),
             Operation::NextDay => self.next_day(),
         }
     }
 
-    fn publish(&mut self, batch: &[Event]) -> Verdict {
-        self.deployment.relay.publish(&batch.iter().map(Event::text).collect::<Vec<_>>());
+    fn publish(&mut self, batch: &[Event]) -> CheckResult {
+        self.deployment.relay.publish(&batch.iter().map(Event::to_json_text).collect::<Vec<_>>());
         let written = self.model.publish(batch);
         if written < 2 {
             return Ok(());
         }
         // The relay chooses the order of one batch's sessions, and must then keep to it.
-        let page = self.page(&Listing { limit: written, ..Listing::default() }, None);
+        let page = self.fetch_page(&ListRequest { limit: written, ..ListRequest::default() }, None);
         let entries = page["sessions"].as_array().unwrap();
         let mut listed: Vec<_> = entries.iter().map(|entry| entry["session"].as_str().unwrap().to_owned()).collect();
         let mut expected: Vec<_> = self.model.sessions().into_iter().rev().take(written).collect();
-        listed.iter().rev().for_each(|session| self.model.make_newest(session));
+        listed.iter().rev().for_each(|session| self.model.mark_most_recent(session));
         listed.sort();
         expected.sort();
-        same("the newest sessions", listed, expected)
+        check_equal("the newest sessions", listed, expected)
     }
 
-    fn restart(&mut self, shape: Shape) -> Verdict {
+    fn restart(&mut self, shape: ProcessSettings) -> CheckResult {
         self.deployment.restart(&settings(self.deployment.store, shape));
         self.model.restart();
         Ok(())
     }
 
-    fn kill(&mut self, shape: Shape) -> Verdict {
+    fn kill(&mut self, shape: ProcessSettings) -> CheckResult {
         self.deployment.relay.kill();
         if self.deployment.store == Store::Memory {
             self.model = Model::new(Store::Memory);
@@ -108,7 +110,7 @@ impl Run {
     }
 
     /// Lets events expire, and waits until the relay has removed them in the background.
-    fn next_day(&mut self) -> Verdict {
+    fn next_day(&mut self) -> CheckResult {
         self.deployment.next_day();
         self.model.next_day();
         if self.deployment.store == Store::Memory {
@@ -124,88 +126,93 @@ impl Run {
     }
 
     /// Asks for each session's last lost event, which is the most likely to be cached, and then for everything.
-    fn check_removal(&self) -> Verdict {
-        let lost = self.model.after(0).filter(|record| record.is_lost).filter_map(|record| {
+    fn check_removal(&self) -> CheckResult {
+        let lost = self.model.records_after(0).filter(|record| record.is_lost).filter_map(|record| {
             let (epoch, seq) = record.event.position?;
             Some((record.event.session.clone(), (epoch, seq.checked_sub(1)?)))
         });
         let mut positions: Vec<_> = lost.collect::<std::collections::BTreeMap<_, _>>().into_iter().collect();
         positions.push(("unused".to_owned(), (0, 0)));
-        let starts = positions.chunks(50).map(|some| Start::Positions(some.to_vec())).chain([Start::FromAll]);
+        let starts =
+            positions.chunks(50).map(|some| ReplayStart::Positions(some.to_vec())).chain([ReplayStart::FromAll]);
         starts
             .map(|start| Subscription { view: View::default(), start, transport: Transport::Sse })
-            .try_for_each(|subscription| self.replay(&subscription).map(drop))
+            .try_for_each(|subscription| self.check_replay(&subscription).map(drop))
     }
 
-    fn cursor(&self, subscription: &Subscription) -> SavedCursor {
+    fn start_cursor(&self, subscription: &Subscription) -> SavedCursor {
         match subscription.start {
-            Start::Cursor(age) => self.cursors[self.cursors.len().saturating_sub(age + 1)].clone(),
+            ReplayStart::Cursor(age) => self.cursors[self.cursors.len().saturating_sub(age + 1)].clone(),
             _ => SavedCursor::default(),
         }
     }
 
-    fn save_cursor(&mut self, items: &[Item]) {
-        let place = Some(self.model.end());
+    fn save_cursor(&mut self, items: &[ReceivedItem]) {
+        let place = Some(self.model.end_cursor());
         self.cursors.extend(last_cursor(items).map(|text| SavedCursor { text: text.to_owned(), place }));
     }
 
-    fn replay(&self, subscription: &Subscription) -> Result<Vec<Item>, String> {
-        let cursor = self.cursor(subscription);
-        let items = Feed::open(&self.deployment.relay, subscription, &cursor.text, false).read(|_| false);
+    fn check_replay(&self, subscription: &Subscription) -> Result<Vec<ReceivedItem>, String> {
+        let cursor = self.start_cursor(subscription);
+        let items =
+            SubscriptionReader::open(&self.deployment.relay, subscription, &cursor.text, false).read_until(|_| false);
         let verdict = ExpectedReplay::new(&self.model, subscription, cursor.place).check(&items);
         verdict.map(|()| items).map_err(|difference| format!("{cursor:?}\n{difference}"))
     }
 
-    fn interrupt(&self, subscription: &Subscription, count: usize) -> Verdict {
-        let cursor = self.cursor(subscription);
-        let open = |cursor: &str| Feed::open(&self.deployment.relay, subscription, cursor, false);
-        let is_cut = |items: &[Item]| matches!(items.last(), Some(Item::Cursor(_))) && events(items).count() > count;
-        let first = open(&cursor.text).read(is_cut);
-        let second = open(last_cursor(&first).unwrap()).read(|_| false);
+    fn check_interrupted_replay(&self, subscription: &Subscription, count: usize) -> CheckResult {
+        let cursor = self.start_cursor(subscription);
+        let open = |cursor: &str| SubscriptionReader::open(&self.deployment.relay, subscription, cursor, false);
+        let is_cut = |items: &[ReceivedItem]| {
+            matches!(items.last(), Some(ReceivedItem::Cursor(_))) && events(items).count() > count
+        };
+        let first = open(&cursor.text).read_until(is_cut);
+        let second = open(last_cursor(&first).unwrap()).read_until(|_| false);
         let expected = ExpectedReplay::new(&self.model, subscription, cursor.place);
         expected.check_gap(&first)?;
         expected.check_events(&[first, second].concat())
     }
 
-    fn follow(&mut self, subscription: &Subscription, event: &Event) -> Verdict {
-        let cursor = self.cursor(subscription);
-        let mut feed = Feed::open(&self.deployment.relay, subscription, &cursor.text, true);
+    fn check_replay_then_live(&mut self, subscription: &Subscription, event: &Event) -> CheckResult {
+        let cursor = self.start_cursor(subscription);
+        let mut feed = SubscriptionReader::open(&self.deployment.relay, subscription, &cursor.text, true);
         let reads_only_memory = self.deployment.store == Store::Nats
-            && matches!(subscription.start, Start::FromAll)
+            && matches!(subscription.start, ReplayStart::FromAll)
             && subscription.view.filter.values("session").is_none();
         let mut replayed = Ok(());
         if !reads_only_memory {
             let expected = ExpectedReplay::new(&self.model, subscription, cursor.place);
-            let has_end_mark = matches!(subscription.start, Start::Cursor(_) | Start::CursorAtBeginning);
-            let items = feed.read(|items| !has_end_mark && expected.is_covered_by(items));
+            let has_end_mark = matches!(subscription.start, ReplayStart::Cursor(_) | ReplayStart::CursorAtBeginning);
+            let items = feed.read_until(|items| !has_end_mark && expected.is_covered_by(items));
             replayed = expected.check(&items);
             self.save_cursor(&items);
         }
         self.publish(std::slice::from_ref(event))?;
         replayed?;
-        let live = Item::Event { session: event.session.clone(), text: event.text() };
-        let items = feed.read(|items| items.last() == Some(&live));
+        let live = ReceivedItem::Event { session: event.session.clone(), text: event.to_json_text() };
+        let items = feed.read_until(|items| items.last() == Some(&live));
         if reads_only_memory {
             return ExpectedReplay::new(&self.model, subscription, None).check_subset(&items);
         }
-        same("events after the replay", events(&items).count(), 1)
+        check_equal("events after the replay", events(&items).count(), 1)
     }
 
-    fn list(&mut self, listing: &Listing) -> Verdict {
-        let next = |page: &Value| Some(self.page(listing, Some(page["next"].as_str().filter(|_| listing.limit > 0)?)));
-        let pages: Vec<_> = std::iter::successors(Some(self.page(listing, None)), next).take(1000).collect();
-        self.save_cursor(&[Item::Cursor(pages[0]["cursor"].as_str().unwrap().to_owned())]);
+    fn check_list(&mut self, listing: &ListRequest) -> CheckResult {
+        let next =
+            |page: &Value| Some(self.fetch_page(listing, Some(page["next"].as_str().filter(|_| listing.limit > 0)?)));
+        let pages: Vec<_> = std::iter::successors(Some(self.fetch_page(listing, None)), next).take(1000).collect();
+        self.save_cursor(&[ReceivedItem::Cursor(pages[0]["cursor"].as_str().unwrap().to_owned())]);
         check_pages(&self.model, listing, &pages)
     }
 
-    fn page(&self, listing: &Listing, before: Option<&str>) -> Value {
-        listing.page(&self.deployment.relay, "/history", &[("before", before)])
+    fn fetch_page(&self, listing: &ListRequest, before: Option<&str>) -> Value {
+        listing.fetch_page(&self.deployment.relay, "/history", &[("before", before)])
     }
 }
 
-fn last_cursor(items: &[Item]) -> Option<&str> {
+fn last_cursor(items: &[ReceivedItem]) -> Option<&str> {
     items.iter().rev().find_map(|item| match item {
-        Item::Cursor(text) => Some(&**text),
+        ReceivedItem::Cursor(text) => Some(&**text),
         _ => None,
     })
 }

@@ -9,8 +9,8 @@ use serde_json::json;
 use super::operation::Token;
 use crate::is_ready;
 use crate::nats::{self, Nats, TOKEN};
-use crate::support::clock::Clock;
-use crate::support::{Relay, query, scratch_directory, wait_until};
+use crate::support::clock::FakeClock;
+use crate::support::{Relay, path_with_query, scratch_directory, wait_until};
 
 pub type Settings = [(&'static str, usize)];
 
@@ -25,7 +25,7 @@ impl Store {
     pub const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Nats];
 
     /// Returns the store that `MODEL_STORE` names, or all of them.
-    pub fn chosen() -> Vec<Self> {
+    pub fn selected_by_env() -> Vec<Self> {
         let chosen = std::env::var("MODEL_STORE").ok();
         let mut stores = Self::ALL.to_vec();
         stores.retain(|store| chosen.as_ref().is_none_or(|name| format!("{store:?}").eq_ignore_ascii_case(name)));
@@ -36,7 +36,7 @@ impl Store {
 
 enum Backend {
     Memory,
-    Disk { clock: Clock, day: i64 },
+    Disk { clock: FakeClock, day: i64 },
     Nats { server: Nats, first_of_today: Option<u64> },
 }
 
@@ -52,7 +52,7 @@ impl Deployment {
     pub fn start(store: Store, settings: &Settings) -> Self {
         let backend = match store {
             Store::Memory => Backend::Memory,
-            Store::Disk => Backend::Disk { clock: Clock::new(), day: 0 },
+            Store::Disk => Backend::Disk { clock: FakeClock::new(), day: 0 },
             Store::Nats => Backend::Nats { server: Nats::start(), first_of_today: None },
         };
         let directory = scratch_directory("model");
@@ -69,7 +69,7 @@ impl Deployment {
     /// Starts a new relay on the same data, after stopping the old one if it still runs.
     pub fn restart(&mut self, settings: &Settings) {
         if self.relay.is_running() {
-            assert!(self.relay.term().success());
+            assert!(self.relay.terminate().success());
         }
         self.relay = spawn(&self.backend, &self.directory, settings);
     }
@@ -77,11 +77,13 @@ impl Deployment {
     /// Erases a session as the manual describes. A cluster needs a restart for that, which uses `settings`.
     pub fn erase(&mut self, session: &str, settings: &Settings) {
         let Backend::Nats { server, .. } = &self.backend else {
-            let response = self.relay.request("DELETE", &query("/history", &[("session", session)]), &[], b"");
+            let response =
+                self.relay.request("DELETE", &path_with_query("/history", &[("session", session)]), &[], b"");
             return assert_eq!(response.status, 200, "{}", response.text());
         };
-        assert!(self.relay.term().success());
-        server.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": nats::subject(session) }).to_string());
+        assert!(self.relay.terminate().success());
+        server
+            .request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": nats::session_subject(session) }).to_string());
         self.restart(settings);
     }
 
@@ -127,7 +129,7 @@ fn spawn(backend: &Backend, directory: &Path, settings: &Settings) -> Relay {
         match backend {
             Backend::Memory => _ = options.env("AEP_SNAPSHOT", directory.join("snapshot").display()),
             Backend::Disk { clock, .. } => {
-                clock.preload(options).env("AEP_DATA_DIR", directory.join("data").display());
+                clock.apply_to(options).env("AEP_DATA_DIR", directory.join("data").display());
                 options.env("AEP_HISTORY", "on").env("AEP_HISTORY_AGE", "36h");
             }
             Backend::Nats { server, .. } => nats::configure(options, &server.url(), &[]),

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::interests::{Interests, base_session};
-use super::link::{Device, Link, Wish};
-use super::queue::{EventQueue, Queued, Snapshot};
+use super::interests::{Interests, base_session_id};
+use super::link::{Device, Link, SocketAction};
+use super::queue::{EventQueue, QueueOutcome, Snapshot};
 
 /// One event leaves per tick. Replies do not wait for it.
 const EVENT_INTERVAL: Duration = Duration::from_millis(350);
@@ -44,21 +44,28 @@ impl Desktop {
     }
 
     /// The sessions that somebody watches now.
-    pub fn watched(&self, now: Duration) -> Vec<String> {
-        self.interests.watched(now)
+    pub fn watched_sessions(&self, now: Duration) -> Vec<String> {
+        self.interests.watched_sessions(now)
     }
 
     /// Answers an `rpc.request`, for good.
-    pub fn answer(&mut self, request: &Value, result: &Value) {
+    pub fn send_final_reply(&mut self, request: &Value, result: &Value) {
         let (id, route) = (&request["id"], &request["route"]);
         let reply = json!({"type": "rpc.response", "id": id, "route": route, "final": true, "result": result});
         self.replies.push_back(reply.to_string());
     }
 
     /// Shows a thread to whoever watches its session. The snapshot is not even made if nobody does.
-    pub fn show(&mut self, now: Duration, update: Update<'_>, snapshot: impl FnOnce() -> Value) -> Queued {
-        let session = base_session(update.session);
-        let Some(generation) = self.interests.generation(now, session) else { return Queued::Unwatched };
+    pub fn queue_snapshot(
+        &mut self,
+        now: Duration,
+        update: Update<'_>,
+        snapshot: impl FnOnce() -> Value,
+    ) -> QueueOutcome {
+        let session = base_session_id(update.session);
+        let Some(generation) = self.interests.authorization_generation(now, session) else {
+            return QueueOutcome::Unwatched;
+        };
         let payload = json!({
             "appSessionId": update.session, "threadId": update.thread, "authorizationGeneration": generation,
             "settlementEpoch": update.settlement_epoch, "revision": update.revision,
@@ -80,7 +87,7 @@ impl Desktop {
     }
 
     /// Tells the account's other devices something that must not be lost.
-    pub fn tell(&mut self, event_type: &str, payload: &Value) -> Queued {
+    pub fn queue_event(&mut self, event_type: &str, payload: &Value) -> QueueOutcome {
         self.events.push(json!({"type": "event", "eventType": event_type, "payload": payload}).to_string())
     }
 }
@@ -90,8 +97,8 @@ impl Device for Desktop {
         &mut self.link
     }
 
-    fn step(&mut self, now: Duration) -> Option<Wish> {
-        let wish = self.link.step(now);
+    fn next_action(&mut self, now: Duration) -> Option<SocketAction> {
+        let wish = self.link.next_action(now);
         if !self.link.is_ready() {
             // What waited for a connection went with it: the phones ask anew.
             self.replies.clear();
@@ -99,9 +106,9 @@ impl Device for Desktop {
             return wish;
         }
         if self.events.is_closed() {
-            return Some(Wish::Drop);
+            return Some(SocketAction::Drop);
         }
-        let wish = wish.or_else(|| self.replies.pop_front().map(Wish::Send));
+        let wish = wish.or_else(|| self.replies.pop_front().map(SocketAction::Send));
         if wish.is_some() {
             return wish;
         }
@@ -109,19 +116,19 @@ impl Device for Desktop {
             return None;
         }
         self.next_event = now + EVENT_INTERVAL;
-        self.events.pop().map(Wish::Send)
+        self.events.pop().map(SocketAction::Send)
     }
 
-    fn due(&self) -> Duration {
-        if self.link.is_ready() { self.link.due().min(self.next_event) } else { self.link.due() }
+    fn next_deadline(&self) -> Duration {
+        if self.link.is_ready() { self.link.next_deadline().min(self.next_event) } else { self.link.next_deadline() }
     }
 
-    fn heard(&mut self, now: Duration, frame: &Value) {
-        self.link.heard(now, frame);
+    fn on_frame(&mut self, now: Duration, frame: &Value) {
+        self.link.on_frame(now, frame);
         if frame["eventType"] == "chat:timeline-interest-updated"
-            && let Some(session) = self.interests.told(&frame["payload"])
+            && let Some(session) = self.interests.apply_update(&frame["payload"])
         {
-            self.events.forget(session);
+            self.events.discard_session_frames(session);
         }
     }
 }

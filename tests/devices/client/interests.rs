@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 /// The session behind an id that a client wrote.
-pub fn base_session(id: &str) -> &str {
+pub fn base_session_id(id: &str) -> &str {
     let id = id.trim();
     id.strip_suffix(":skills-agent").unwrap_or(id)
 }
@@ -31,7 +31,7 @@ pub struct Interests {
 impl Interests {
     /// Takes the payload of `chat:timeline-interest-updated`. Answers the session if what was made for it until now is
     /// void: its generation is another.
-    pub fn told<'a>(&mut self, payload: &'a Value) -> Option<&'a str> {
+    pub fn apply_update<'a>(&mut self, payload: &'a Value) -> Option<&'a str> {
         let session = payload["appSessionId"].as_str()?;
         let revision = payload["revision"].as_u64()?;
         let instance = payload["relayInstanceId"].as_str()?;
@@ -52,13 +52,13 @@ impl Interests {
     }
 
     /// What an update of this base session has to carry now; nothing if nobody watches it.
-    pub fn generation(&self, now: Duration, session: &str) -> Option<&str> {
+    pub fn authorization_generation(&self, now: Duration, session: &str) -> Option<&str> {
         let interest = self.sessions.get(session)?;
         (now < interest.until).then_some(&interest.generation)
     }
 
     /// The base sessions that somebody watches now.
-    pub fn watched(&self, now: Duration) -> Vec<String> {
+    pub fn watched_sessions(&self, now: Duration) -> Vec<String> {
         let live = self.sessions.iter().filter(|(_, interest)| now < interest.until);
         live.map(|(session, _)| session.clone()).collect()
     }

@@ -17,11 +17,11 @@ const LAST_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// What a device wants done with its socket.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Wish {
-    /// To be connected; [`Link::opened`] or [`Link::lost`] tells the outcome.
+pub enum SocketAction {
+    /// To be connected; [`Link::on_connected`] or [`Link::on_disconnected`] tells the outcome.
     Connect,
     Send(String),
-    /// To be rid of the connection; [`Link::lost`] tells that it is gone.
+    /// To be rid of the connection; [`Link::on_disconnected`] tells that it is gone.
     Drop,
 }
 
@@ -30,13 +30,13 @@ pub trait Device {
     fn link(&mut self) -> &mut Link;
 
     /// What is to be done now. Asked again until it is nothing.
-    fn step(&mut self, now: Duration) -> Option<Wish>;
+    fn next_action(&mut self, now: Duration) -> Option<SocketAction>;
 
-    /// When [`Device::step`] has something new to say, if nothing comes before.
-    fn due(&self) -> Duration;
+    /// When [`Device::next_action`] has something new to say, if nothing comes before.
+    fn next_deadline(&self) -> Duration;
 
     /// Receives a frame. A ping, or part of a frame, is null.
-    fn heard(&mut self, now: Duration, frame: &Value);
+    fn on_frame(&mut self, now: Duration, frame: &Value);
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -78,59 +78,59 @@ impl Link {
         matches!(self.state, State::Ready { .. })
     }
 
-    /// See [`Device::due`].
-    pub fn due(&self) -> Duration {
+    /// See [`Device::next_deadline`].
+    pub fn next_deadline(&self) -> Duration {
         self.dead_at.map_or(self.due, |dead_at| dead_at.min(self.due))
     }
 
-    /// See [`Device::step`].
-    pub fn step(&mut self, now: Duration) -> Option<Wish> {
-        if now < self.due() {
+    /// See [`Device::next_action`].
+    pub fn next_action(&mut self, now: Duration) -> Option<SocketAction> {
+        if now < self.next_deadline() {
             return None;
         }
         match self.state {
             State::Waiting => {
-                self.enter(State::Connecting, now + ANSWER_TIME);
-                Some(Wish::Connect)
+                self.enter_state(State::Connecting, now + ANSWER_TIME);
+                Some(SocketAction::Connect)
             }
             State::Open => {
-                self.enter(State::Registering, now + ANSWER_TIME);
-                Some(Wish::Send(self.register.to_string()))
+                self.enter_state(State::Registering, now + ANSWER_TIME);
+                Some(SocketAction::Send(self.register.to_string()))
             }
             State::Ready { .. } if self.dead_at.is_none() => {
                 self.due = now + HEARTBEAT_INTERVAL;
                 self.dead_at = Some(now + ANSWER_TIME);
-                Some(Wish::Send(json!({"type": "heartbeat"}).to_string()))
+                Some(SocketAction::Send(json!({"type": "heartbeat"}).to_string()))
             }
-            State::Connecting | State::Registering | State::Ready { .. } => Some(Wish::Drop),
+            State::Connecting | State::Registering | State::Ready { .. } => Some(SocketAction::Drop),
         }
     }
 
-    fn enter(&mut self, state: State, due: Duration) {
+    fn enter_state(&mut self, state: State, due: Duration) {
         self.state = state;
         self.due = due;
         self.dead_at = None;
     }
 
     /// The socket is connected.
-    pub fn opened(&mut self, now: Duration) {
-        self.enter(State::Open, now);
+    pub fn on_connected(&mut self, now: Duration) {
+        self.enter_state(State::Open, now);
     }
 
     /// The connection ended or never began. The next attempt comes after a random time, so that devices which lost the
     /// relay together do not come back together.
-    pub fn lost(&mut self, now: Duration) {
+    pub fn on_disconnected(&mut self, now: Duration) {
         if matches!(self.state, State::Ready { since } if now.saturating_sub(since) >= STEADY_TIME) {
             self.failures = 0;
         }
         let longest = LAST_WAIT_MAX.min(FIRST_WAIT_MAX * (1 << self.failures.min(6)));
         self.failures += 1;
         let wait = WAIT_MIN + (longest - WAIT_MIN).mul_f64((self.chance)());
-        self.enter(State::Waiting, now + wait);
+        self.enter_state(State::Waiting, now + wait);
     }
 
-    /// See [`Device::heard`]. The token of a registration resumes the next ones, until the relay does not know it.
-    pub fn heard(&mut self, now: Duration, frame: &Value) {
+    /// See [`Device::on_frame`]. The token of a registration resumes the next ones, until the relay does not know it.
+    pub fn on_frame(&mut self, now: Duration, frame: &Value) {
         self.dead_at = None;
         if self.state != State::Registering {
             return;
@@ -139,7 +139,7 @@ impl Link {
             if let Some(token) = frame.get("resumeToken") {
                 self.register["resumeToken"] = token.clone();
             }
-            self.enter(State::Ready { since: now }, now + HEARTBEAT_INTERVAL);
+            self.enter_state(State::Ready { since: now }, now + HEARTBEAT_INTERVAL);
         } else if frame["code"] == "invalidResume"
             && let Some(register) = self.register.as_object_mut()
         {

@@ -10,7 +10,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use client::{Desktop, Phone, Runner, Update, chance};
+use client::{Desktop, Phone, Runner, Update, random_fraction};
 use serde_json::json;
 
 /// How often the desktop has something new to show.
@@ -44,40 +44,41 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-fn text<'a>(arguments: &'a ArgMatches, name: &str) -> &'a str {
+fn string_argument<'a>(arguments: &'a ArgMatches, name: &str) -> &'a str {
     arguments.get_one::<String>(name).map_or("", String::as_str)
 }
 
 /// Gives the device its row in the account, over HTTP. That it has one already is no harm.
-fn enrol(arguments: &ArgMatches, client_type: &str) -> Result<(), Box<dyn Error>> {
-    let device = json!({"id": text(arguments, "device"), "type": client_type, "name": client_type});
-    ureq::post(text(arguments, "url").replacen("ws", "http", 1) + "/api/devices")
-        .header("Authorization", format!("Bearer {}", text(arguments, "token")))
+fn add_device_to_account(arguments: &ArgMatches, client_type: &str) -> Result<(), Box<dyn Error>> {
+    let device = json!({"id": string_argument(arguments, "device"), "type": client_type, "name": client_type});
+    ureq::post(string_argument(arguments, "url").replacen("ws", "http", 1) + "/api/devices")
+        .header("Authorization", format!("Bearer {}", string_argument(arguments, "token")))
         .header("Content-Type", "application/json")
         .send(device.to_string())?;
     Ok(())
 }
 
 fn run_desktop(arguments: &ArgMatches) -> Result<(), Box<dyn Error>> {
-    enrol(arguments, "desktop")?;
-    let desktop = Desktop::new(text(arguments, "device"), chance);
-    let mut runner = Runner::new(text(arguments, "url"), text(arguments, "token"), "desktop", desktop)?;
+    add_device_to_account(arguments, "desktop")?;
+    let desktop = Desktop::new(string_argument(arguments, "device"), random_fraction);
+    let mut runner =
+        Runner::new(string_argument(arguments, "url"), string_argument(arguments, "token"), "desktop", desktop)?;
     let mut revision = 0;
     let mut next_news = runner.now();
     loop {
-        match runner.next(next_news.saturating_sub(runner.now())) {
+        match runner.next_frame(next_news.saturating_sub(runner.now())) {
             Ok(Some(frame)) => {
                 println!("{frame}");
                 if frame["type"] == "rpc.request" {
-                    runner.device.answer(&frame, &frame["params"]);
+                    runner.device.send_final_reply(&frame, &frame["params"]);
                 }
             }
             Ok(None) => {
                 next_news = runner.now() + NEWS_INTERVAL;
                 revision += 1;
-                for session in runner.device.watched(runner.now()) {
+                for session in runner.device.watched_sessions(runner.now()) {
                     let update = Update { session: &session, thread: None, settlement_epoch: 0, revision };
-                    runner.device.show(runner.now(), update, || json!({"text": format!("state {revision}")}));
+                    runner.device.queue_snapshot(runner.now(), update, || json!({"text": format!("state {revision}")}));
                 }
             }
             Err(lost) => eprintln!("{lost}; trying again"),
@@ -86,14 +87,16 @@ fn run_desktop(arguments: &ArgMatches) -> Result<(), Box<dyn Error>> {
 }
 
 fn run_phone(arguments: &ArgMatches) -> Result<(), Box<dyn Error>> {
-    enrol(arguments, "mobile")?;
-    let mut phone = Phone::new(text(arguments, "device"), text(arguments, "desktop"), chance);
-    phone.ask("echo", &json!({"text": "hello"}));
-    phone.watch(Some(text(arguments, "session")));
-    let mut runner = Runner::new(text(arguments, "url"), text(arguments, "token"), "mobile", phone)?;
+    add_device_to_account(arguments, "mobile")?;
+    let mut phone =
+        Phone::new(string_argument(arguments, "device"), string_argument(arguments, "desktop"), random_fraction);
+    phone.call_desktop("echo", &json!({"text": "hello"}));
+    phone.watch_session(Some(string_argument(arguments, "session")));
+    let mut runner =
+        Runner::new(string_argument(arguments, "url"), string_argument(arguments, "token"), "mobile", phone)?;
     let mut left = arguments.get_one("frames").copied().unwrap_or(u64::MAX);
     while left > 0 {
-        match runner.next(NEWS_INTERVAL) {
+        match runner.next_frame(NEWS_INTERVAL) {
             Ok(Some(frame)) => {
                 println!("{frame}");
                 left -= 1;

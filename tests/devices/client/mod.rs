@@ -12,7 +12,7 @@ mod queue;
 mod runner;
 
 pub use desktop::{Desktop, Update};
-pub use link::{Device, Link, Wish};
+pub use link::{Device, Link, SocketAction};
 pub use phone::Phone;
-pub use queue::{EventQueue, FRAME_MAX, PENDING_MAX, Queued, Snapshot};
-pub use runner::{Runner, chance};
+pub use queue::{EventQueue, FRAME_MAX, PENDING_MAX, QueueOutcome, Snapshot};
+pub use runner::{Runner, random_fraction};

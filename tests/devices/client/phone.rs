@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::link::{Device, Link, Wish};
+use super::link::{Device, Link, SocketAction};
 
 /// The relay forgets who watches after three of these.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
@@ -34,7 +34,7 @@ impl Phone {
     }
 
     /// Asks the desktop, as soon as there is a connection. The `rpc.response` has the id that this answers.
-    pub fn ask(&mut self, method: &str, params: &Value) -> u64 {
+    pub fn call_desktop(&mut self, method: &str, params: &Value) -> u64 {
         self.last_id += 1;
         let request = json!({"type": "rpc.request", "id": self.last_id, "method": method, "params": params});
         self.outgoing.push_back(request.to_string());
@@ -42,16 +42,16 @@ impl Phone {
     }
 
     /// Another session is on the screen, or none.
-    pub fn watch(&mut self, session: Option<&str>) {
+    pub fn watch_session(&mut self, session: Option<&str>) {
         if let (Some(former), None) = (&self.watched, session) {
-            self.outgoing.push_back(interest(former, false));
+            self.outgoing.push_back(interest_frame(former, false));
         }
         self.watched = session.map(str::to_owned);
         self.next_renewal = Duration::ZERO;
     }
 }
 
-fn interest(session: &str, active: bool) -> String {
+fn interest_frame(session: &str, active: bool) -> String {
     let payload = json!({"appSessionId": session, "active": active});
     json!({"type": "event", "eventType": "chat:timeline-interest", "payload": payload}).to_string()
 }
@@ -61,8 +61,8 @@ impl Device for Phone {
         &mut self.link
     }
 
-    fn step(&mut self, now: Duration) -> Option<Wish> {
-        let wish = self.link.step(now);
+    fn next_action(&mut self, now: Duration) -> Option<SocketAction> {
+        let wish = self.link.next_action(now);
         if !self.link.is_ready() {
             // The relay forgot who watches with the connection.
             self.next_renewal = Duration::ZERO;
@@ -72,20 +72,20 @@ impl Device for Phone {
             return wish;
         }
         if let Some(frame) = self.outgoing.pop_front() {
-            return Some(Wish::Send(frame));
+            return Some(SocketAction::Send(frame));
         }
         if now < self.next_renewal {
             return None;
         }
         self.next_renewal = now + RENEWAL_INTERVAL;
-        self.watched.as_ref().map(|session| Wish::Send(interest(session, true)))
+        self.watched.as_ref().map(|session| SocketAction::Send(interest_frame(session, true)))
     }
 
-    fn due(&self) -> Duration {
-        if self.link.is_ready() { self.link.due().min(self.next_renewal) } else { self.link.due() }
+    fn next_deadline(&self) -> Duration {
+        if self.link.is_ready() { self.link.next_deadline().min(self.next_renewal) } else { self.link.next_deadline() }
     }
 
-    fn heard(&mut self, now: Duration, frame: &Value) {
-        self.link.heard(now, frame);
+    fn on_frame(&mut self, now: Duration, frame: &Value) {
+        self.link.on_frame(now, frame);
     }
 }

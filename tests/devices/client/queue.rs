@@ -26,7 +26,7 @@ pub struct Snapshot {
 
 /// What became of an event.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Queued {
+pub enum QueueOutcome {
     Waits,
     /// A snapshot that is older than the waiting one, or the same.
     Ignored,
@@ -39,12 +39,12 @@ pub enum Queued {
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedFrame {
     frame: String,
     snapshot: Option<Snapshot>,
 }
 
-impl Waiting {
+impl QueuedFrame {
     fn is_oversized(&self) -> bool {
         self.frame.len() > PENDING_MAX
     }
@@ -54,7 +54,7 @@ impl Waiting {
 #[derive(Debug, Default)]
 pub struct EventQueue {
     /// By their turn.
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, QueuedFrame>,
     next_turn: u64,
     closed: bool,
 }
@@ -65,26 +65,26 @@ impl EventQueue {
     }
 
     /// Takes an event that must not be lost.
-    pub fn push(&mut self, frame: String) -> Queued {
+    pub fn push(&mut self, frame: String) -> QueueOutcome {
         let others = self.waiting.values().filter(|waiting| waiting.snapshot.is_none()).count();
-        if self.closed || others == OTHERS_MAX || !self.make_room(frame.len(), 0) {
+        if self.closed || others == OTHERS_MAX || !self.evict_until_fits(frame.len(), 0) {
             return self.close();
         }
-        self.insert(self.next_turn, Waiting { frame, snapshot: None })
+        self.insert(self.next_turn, QueuedFrame { frame, snapshot: None })
     }
 
     /// Takes a snapshot. It has the turn of the one that it replaces.
-    pub fn push_snapshot(&mut self, snapshot: Snapshot, frame: String) -> Queued {
+    pub fn push_snapshot(&mut self, snapshot: Snapshot, frame: String) -> QueueOutcome {
         if self.closed {
-            return Queued::Closed;
+            return QueueOutcome::Closed;
         }
         if frame.len() > FRAME_MAX {
-            return Queued::Dropped;
+            return QueueOutcome::Dropped;
         }
         let mut turn = self.next_turn;
-        if let Some((at, version, same)) = self.waiting_one(&snapshot, &frame) {
+        if let Some((at, version, same)) = self.find_queued_snapshot(&snapshot, &frame) {
             if version > snapshot.version || same {
-                return Queued::Ignored;
+                return QueueOutcome::Ignored;
             }
             if version == snapshot.version {
                 return self.close();
@@ -92,17 +92,17 @@ impl EventQueue {
             self.waiting.remove(&at);
             turn = at;
         }
-        let newest = Waiting { frame, snapshot: Some(snapshot) };
+        let newest = QueuedFrame { frame, snapshot: Some(snapshot) };
         if newest.is_oversized() {
             self.waiting.retain(|_, waiting| !waiting.is_oversized());
-        } else if !self.make_room(newest.frame.len(), 1) {
+        } else if !self.evict_until_fits(newest.frame.len(), 1) {
             return self.close();
         }
         self.insert(turn, newest)
     }
 
     /// Turn and version of the snapshot that waits for the same thread, and whether it is this one.
-    fn waiting_one(&self, newest: &Snapshot, frame: &str) -> Option<(u64, (u64, u64), bool)> {
+    fn find_queued_snapshot(&self, newest: &Snapshot, frame: &str) -> Option<(u64, (u64, u64), bool)> {
         self.waiting.iter().find_map(|(turn, waiting)| {
             let snapshot = waiting.snapshot.as_ref()?;
             let same_thread = (&snapshot.session, &snapshot.thread) == (&newest.session, &newest.thread);
@@ -112,7 +112,7 @@ impl EventQueue {
     }
 
     /// Drops the oldest snapshots until so much more fits; false if it never does.
-    fn make_room(&mut self, bytes: usize, snapshots: usize) -> bool {
+    fn evict_until_fits(&mut self, bytes: usize, snapshots: usize) -> bool {
         loop {
             let regular = || self.waiting.iter().filter(|(_, waiting)| !waiting.is_oversized());
             let mut droppable = regular().filter(|(_, waiting)| waiting.snapshot.is_some()).map(|(turn, _)| *turn);
@@ -125,16 +125,16 @@ impl EventQueue {
         }
     }
 
-    fn insert(&mut self, turn: u64, waiting: Waiting) -> Queued {
+    fn insert(&mut self, turn: u64, waiting: QueuedFrame) -> QueueOutcome {
         self.waiting.insert(turn, waiting);
         self.next_turn += 1;
-        Queued::Waits
+        QueueOutcome::Waits
     }
 
-    fn close(&mut self) -> Queued {
+    fn close(&mut self) -> QueueOutcome {
         self.waiting.clear();
         self.closed = true;
-        Queued::Closed
+        QueueOutcome::Closed
     }
 
     /// The frame whose turn it is.
@@ -143,7 +143,7 @@ impl EventQueue {
     }
 
     /// Nobody may have what waits for this session any more.
-    pub fn forget(&mut self, session: &str) {
+    pub fn discard_session_frames(&mut self, session: &str) {
         self.waiting.retain(|_, waiting| waiting.snapshot.as_ref().is_none_or(|snapshot| snapshot.session != session));
     }
 }

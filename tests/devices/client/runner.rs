@@ -13,16 +13,16 @@ use tungstenite::http::Uri;
 use tungstenite::protocol::WebSocketConfig;
 use tungstenite::{Message, WebSocket};
 
-use super::link::{ANSWER_TIME, Device, Wish};
+use super::link::{ANSWER_TIME, Device, SocketAction};
 
 /// The longest frame that the relay sends, in bytes.
 const FRAME_MAX: usize = 32 << 20;
 
 /// Why a connection ended or never began.
-type Lost = Box<dyn Error>;
+type ConnectionError = Box<dyn Error>;
 
 /// A random number from 0 to 1.
-pub fn chance() -> f64 {
+pub fn random_fraction() -> f64 {
     f64::from(getrandom::u32().unwrap_or_default()) / f64::from(u32::MAX)
 }
 
@@ -32,14 +32,14 @@ pub struct Runner<D> {
     pub device: D,
     request: ClientRequestBuilder,
     uri: Uri,
-    socket: Option<WebSocket<Input>>,
+    socket: Option<WebSocket<ReadTrackingSocket>>,
     started: Instant,
     started_at: Duration,
 }
 
 impl<D: Device> Runner<D> {
     /// A `client_type` (`desktop` or `mobile`) that goes to the relay at `ws://host:port` with this bearer.
-    pub fn new(relay: &str, bearer: &str, client_type: &str, device: D) -> Result<Self, Lost> {
+    pub fn new(relay: &str, bearer: &str, client_type: &str, device: D) -> Result<Self, ConnectionError> {
         let uri: Uri = format!("{relay}/devices/socket").parse()?;
         let request = ClientRequestBuilder::new(uri.clone())
             .with_header("Authorization", format!("Bearer {bearer}"))
@@ -55,13 +55,13 @@ impl<D: Device> Runner<D> {
 
     /// The relay's next frame; nothing if none comes for so long. A connection that is lost is told, and made anew by
     /// the next calls.
-    pub fn next(&mut self, patience: Duration) -> Result<Option<Value>, Lost> {
+    pub fn next_frame(&mut self, patience: Duration) -> Result<Option<Value>, ConnectionError> {
         let end = self.now() + patience;
         loop {
-            let heard = self.turn(end).inspect_err(|_| {
+            let heard = self.run_iteration(end).inspect_err(|_| {
                 self.socket = None;
                 let now = self.now();
-                self.device.link().lost(now);
+                self.device.link().on_disconnected(now);
             })?;
             if heard.is_some() || self.now() >= end {
                 return Ok(heard);
@@ -70,15 +70,15 @@ impl<D: Device> Runner<D> {
     }
 
     /// Does what is due, then waits for a frame until something else is.
-    fn turn(&mut self, end: Duration) -> Result<Option<Value>, Lost> {
+    fn run_iteration(&mut self, end: Duration) -> Result<Option<Value>, ConnectionError> {
         // The answer to a heartbeat may have arrived during a long send, or while the caller was busy.
         self.await_input(Duration::ZERO)?;
-        while let Some(wish) = self.device.step(self.now()) {
-            self.fulfil(wish)?;
+        while let Some(wish) = self.device.next_action(self.now()) {
+            self.perform_action(wish)?;
             self.await_input(Duration::ZERO)?;
         }
         let now = self.now();
-        let wait = end.min(self.device.due()).saturating_sub(now).max(Duration::from_millis(1));
+        let wait = end.min(self.device.next_deadline()).saturating_sub(now).max(Duration::from_millis(1));
         let Some(socket) = &mut self.socket else {
             thread::park_timeout(wait);
             return Ok(None);
@@ -98,42 +98,42 @@ impl<D: Device> Runner<D> {
             // The next call answers a ping.
             Ok(_) => Value::Null,
             // Part of a frame can arrive between the last poll and this read.
-            Err(tungstenite::Error::Io(error)) if has_read && is_silence(error.kind()) => Value::Null,
-            Err(tungstenite::Error::Io(error)) if is_silence(error.kind()) => {
+            Err(tungstenite::Error::Io(error)) if has_read && is_read_timeout(error.kind()) => Value::Null,
+            Err(tungstenite::Error::Io(error)) if is_read_timeout(error.kind()) => {
                 return self.await_input(wait).map(|()| None);
             }
             Err(error) => return Err(error.into()),
         };
         let now = self.now();
-        self.device.heard(now, &frame);
+        self.device.on_frame(now, &frame);
         Ok(Some(frame).filter(|frame| !frame.is_null() && frame["type"] != "pong"))
     }
 
     /// Waits up to `timeout` for a byte, without reading it. Tells the device if there is one.
-    fn await_input(&mut self, timeout: Duration) -> Result<(), Lost> {
+    fn await_input(&mut self, timeout: Duration) -> Result<(), ConnectionError> {
         let Some(socket) = &self.socket else { return Ok(()) };
         let mut sockets = [PollFd::new(&socket.get_ref().stream, PollFlags::IN)];
         if matches!(poll(&mut sockets, Some(&timeout.try_into()?)), Ok(1..)) {
             let now = self.now();
-            self.device.heard(now, &Value::Null);
+            self.device.on_frame(now, &Value::Null);
         }
         Ok(())
     }
 
-    fn fulfil(&mut self, wish: Wish) -> Result<(), Lost> {
+    fn perform_action(&mut self, wish: SocketAction) -> Result<(), ConnectionError> {
         match (wish, &mut self.socket) {
-            (Wish::Connect, _) => {
+            (SocketAction::Connect, _) => {
                 self.socket = Some(self.connect()?);
                 let now = self.now();
-                self.device.link().opened(now);
+                self.device.link().on_connected(now);
                 Ok(())
             }
-            (Wish::Send(frame), Some(socket)) => Ok(socket.send(Message::text(frame))?),
+            (SocketAction::Send(frame), Some(socket)) => Ok(socket.send(Message::text(frame))?),
             _ => Err("given up".into()),
         }
     }
 
-    fn connect(&self) -> Result<WebSocket<Input>, Lost> {
+    fn connect(&self) -> Result<WebSocket<ReadTrackingSocket>, ConnectionError> {
         let host = self.uri.host().ok_or("the address has no host")?;
         let mut addresses = (host, self.uri.port_u16().unwrap_or(80)).to_socket_addrs()?;
         let address = addresses.next().ok_or("the host has no address")?;
@@ -145,28 +145,28 @@ impl<D: Device> Runner<D> {
         stream.set_read_timeout(Some(ANSWER_TIME))?;
         stream.set_write_timeout(Some(ANSWER_TIME))?;
         let config = WebSocketConfig::default().max_frame_size(Some(FRAME_MAX));
-        Ok(client_with_config(self.request.clone(), Input { stream, has_read: false }, Some(config))?.0)
+        Ok(client_with_config(self.request.clone(), ReadTrackingSocket { stream, has_read: false }, Some(config))?.0)
     }
 }
 
-fn is_silence(kind: ErrorKind) -> bool {
+fn is_read_timeout(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
 /// A socket that records whether bytes were read, which tungstenite reports only for a whole frame.
 #[derive(Debug)]
-struct Input {
+struct ReadTrackingSocket {
     stream: TcpStream,
     has_read: bool,
 }
 
-impl Read for Input {
+impl Read for ReadTrackingSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.stream.read(buffer).inspect(|count| self.has_read |= *count > 0)
     }
 }
 
-impl Write for Input {
+impl Write for ReadTrackingSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.stream.write(bytes)
     }

@@ -21,7 +21,7 @@ const ATTRIBUTES: [Attribute; aep_relay::relay::event::ATTRIBUTES] = [
     Attribute::Cause,
 ];
 
-fn assert_same(one: &Event<'_>, other: &Event<'_>) {
+fn assert_same_event(one: &Event<'_>, other: &Event<'_>) {
     assert_eq!(one.raw(), other.raw());
     for attribute in ATTRIBUTES {
         assert_eq!(one.attribute(attribute), other.attribute(attribute));
@@ -40,7 +40,7 @@ fuzz_target!(|bytes: &[u8]| {
     assert!(!event.raw().iter().any(|byte| matches!(byte, b'\r' | b'\n')));
 
     let mut again = Parser::lenient(fingerprinter);
-    assert_same(&again.parse(event.raw()).expect("delivered bytes are an event"), &event);
+    assert_same_event(&again.parse(event.raw()).expect("delivered bytes are an event"), &event);
 
     let mut lowered = Vec::new();
     if lower(&event, Capture::Metadata, &mut lowered) != Lowered::Unchanged {
@@ -50,5 +50,5 @@ fuzz_target!(|bytes: &[u8]| {
     let mut batch = Batch::default();
     batch.push(event);
     batch.push(event);
-    assert_same(&batch.event(1), &event);
+    assert_same_event(&batch.event(1), &event);
 });

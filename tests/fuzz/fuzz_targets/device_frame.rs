@@ -4,7 +4,7 @@
 #![no_main]
 
 use aep_relay::devices::frame::large::LargeFrame;
-use aep_relay::devices::frame::{RouteTag, Sender, limited_call, read_frame};
+use aep_relay::devices::frame::{RouteTag, Sender, rate_limited_call_id, read_frame};
 use aep_relay::engine::service::{ConnId, Payload};
 use aep_relay::store::accounts::ids::{DeviceId, UserId};
 use aep_relay::store::accounts::rows::DeviceKind;
@@ -36,7 +36,7 @@ fuzz_target!(|input: &[u8]| {
     };
     assert_eq!(sliced, whole);
 
-    let _answered = limited_call(text, &mut Vec::new());
+    let _answered = rate_limited_call_id(text, &mut Vec::new());
     if let Ok((_, edit)) = whole {
         let text = edit.apply(Payload::Joined(text.to_vec()));
         assert!(serde_json::from_slice::<IgnoredAny>(&text).is_ok());

@@ -6,8 +6,8 @@
 #![no_main]
 
 use aep_relay::wire::Decoded;
-use aep_relay::wire::http1::body::{BodyDecoder, BodyFault};
-use aep_relay::wire::http1::fault::HeadFault;
+use aep_relay::wire::http1::body::{BodyDecoder, BodyError};
+use aep_relay::wire::http1::fault::HeadError;
 use aep_relay::wire::http1::head::{HeadLimits, HeadSearch};
 use aep_relay::wire::url::Target;
 use libfuzzer_sys::fuzz_target;
@@ -18,35 +18,35 @@ const PIECE_LENGTHS: usize = 4;
 
 /// What became of the input, in order.
 #[derive(Debug, PartialEq)]
-enum Seen {
+enum DecodedItem {
     /// A head: its parts, and the target as it is taken apart.
     Head(String),
     Body(Vec<u8>),
-    HeadFault(HeadFault),
-    BodyFault(BodyFault),
+    HeadError(HeadError),
+    BodyError(BodyError),
 }
 
-enum Reading {
+enum ReadState {
     Head(HeadSearch),
     Body(BodyDecoder, Vec<u8>),
     Over,
 }
 
 /// Serves `input` as a connection would, given pieces of these lengths in turn.
-fn serve(input: &[u8], lengths: &[usize]) -> Vec<Seen> {
+fn decode_in_pieces(input: &[u8], lengths: &[usize]) -> Vec<DecodedItem> {
     let mut seen = Vec::new();
-    let mut reading = Reading::Head(HeadSearch::default());
+    let mut reading = ReadState::Head(HeadSearch::default());
     let (mut start, mut end) = (0, 0);
     let mut lengths = lengths.iter().cycle();
     loop {
         let piece = &input[start..end];
         let more = match &mut reading {
-            Reading::Head(search) => match search.decode(piece, &HEAD_LIMITS) {
+            ReadState::Head(search) => match search.decode(piece, &HEAD_LIMITS) {
                 Decoded::Done { value: head, consumed } => {
                     assert!(consumed <= piece.len() && consumed <= HEAD_LIMITS.head_bytes_max);
                     let target = Target::parse(head.target);
-                    seen.push(Seen::Head(format!("{head:?} {target:?} {:?}", target.pairs().collect::<Vec<_>>())));
-                    reading = Reading::Body(BodyDecoder::new(head.framing), Vec::new());
+                    seen.push(DecodedItem::Head(format!("{head:?} {target:?} {:?}", target.pairs().collect::<Vec<_>>())));
+                    reading = ReadState::Body(BodyDecoder::new(head.framing), Vec::new());
                     start += consumed;
                     false
                 }
@@ -55,29 +55,29 @@ fn serve(input: &[u8], lengths: &[usize]) -> Vec<Seen> {
                     true
                 }
                 Decoded::Invalid(fault) => {
-                    seen.push(Seen::HeadFault(fault));
-                    reading = Reading::Over;
+                    seen.push(DecodedItem::HeadError(fault));
+                    reading = ReadState::Over;
                     false
                 }
             },
-            Reading::Body(decoder, content) => match decoder.decode(piece, BODY_BYTES_MAX, content) {
+            ReadState::Body(decoder, content) => match decoder.decode(piece, BODY_BYTES_MAX, content) {
                 Ok(progress) => {
                     assert!(progress.consumed <= piece.len() && content.len() <= BODY_BYTES_MAX);
                     assert!(progress.done || progress.consumed == piece.len());
                     start += progress.consumed;
                     if progress.done {
-                        seen.push(Seen::Body(std::mem::take(content)));
-                        reading = Reading::Head(HeadSearch::default());
+                        seen.push(DecodedItem::Body(std::mem::take(content)));
+                        reading = ReadState::Head(HeadSearch::default());
                     }
                     !progress.done
                 }
                 Err(fault) => {
-                    seen.push(Seen::BodyFault(fault));
-                    reading = Reading::Over;
+                    seen.push(DecodedItem::BodyError(fault));
+                    reading = ReadState::Over;
                     false
                 }
             },
-            Reading::Over => return seen,
+            ReadState::Over => return seen,
         };
         if more {
             if end == input.len() {
@@ -91,8 +91,8 @@ fn serve(input: &[u8], lengths: &[usize]) -> Vec<Seen> {
 
 fuzz_target!(|data: &[u8]| {
     let Some((lengths, input)) = data.split_at_checked(PIECE_LENGTHS) else { return };
-    let whole = serve(input, &[usize::MAX]);
-    assert_eq!(serve(input, &[1]), whole);
+    let whole = decode_in_pieces(input, &[usize::MAX]);
+    assert_eq!(decode_in_pieces(input, &[1]), whole);
     let lengths: Vec<usize> = lengths.iter().map(|&n| usize::from(n).max(1)).collect();
-    assert_eq!(serve(input, &lengths), whole);
+    assert_eq!(decode_in_pieces(input, &lengths), whole);
 });

@@ -29,13 +29,13 @@ const MEMBERS: [EventMember; 15] = [
 
 const STAMP: DeliveryStamp<'_> = DeliveryStamp { mode: DeliveryMode::Replayable, place: Some((7, "c:7")) };
 
-fn delivered(event: &SessionEvent) -> Vec<u8> {
+fn encode_for_delivery(event: &SessionEvent) -> Vec<u8> {
     let mut line = Vec::new();
     event.write_delivered(&mut line, &STAMP);
     line
 }
 
-fn assert_stamped(line: &[u8]) {
+fn assert_has_relay_members(line: &[u8]) {
     assert!(!line.iter().any(|byte| matches!(byte, b'\r' | b'\n')));
     let delivery = json::scan(line).expect("delivered bytes are JSON").root.member("delivery").expect("a delivery");
     for (name, value) in [("mode", "\"replayable\""), ("sequence", "7"), ("cursor", "\"c:7\"")] {
@@ -49,11 +49,11 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok(event) = reader.read(bytes) else { return };
     assert!(serde_json::from_slice::<IgnoredAny>(bytes).is_ok());
 
-    let line = delivered(&event);
-    assert_stamped(&line);
+    let line = encode_for_delivery(&event);
+    assert_has_relay_members(&line);
     let again = reader.read(&line).expect("delivered bytes are an event");
     assert!(MEMBERS.iter().all(|&member| again.member(member) == event.member(member)));
     assert_eq!(again.payload().text, event.payload().text);
     assert_eq!((again.expires_at(), again.retry()), (event.expires_at(), event.retry()));
-    assert_eq!(delivered(&again), line);
+    assert_eq!(encode_for_delivery(&again), line);
 });

@@ -8,27 +8,27 @@ use aep_relay::wire::json::{Kind, Value, scan};
 use libfuzzer_sys::fuzz_target;
 
 /// `*` is one segment, at the end one or more.
-fn covers(pattern: &[&str], kind: &[&str]) -> bool {
+fn pattern_matches_type(pattern: &[&str], kind: &[&str]) -> bool {
     match (pattern, kind) {
         (["*"], [_, ..]) | ([], []) => true,
         ([wanted, pattern @ ..], [segment, kind @ ..]) => {
-            (*wanted == "*" || wanted == segment) && covers(pattern, kind)
+            (*wanted == "*" || wanted == segment) && pattern_matches_type(pattern, kind)
         }
         _ => false,
     }
 }
 
 /// The values of a member; none if it is absent.
-fn values(payload: Value<'_>, name: &str) -> Vec<String> {
+fn member_values(payload: Value<'_>, name: &str) -> Vec<String> {
     let value = payload.present(name);
     let alone = value.filter(|value| value.kind == Kind::String);
     let any = alone.into_iter().chain(value.into_iter().flat_map(|value| value.elements()));
     any.map(|value| value.string().expect("a filter's values are strings").into_owned()).collect()
 }
 
-fn matches(payload: Value<'_>, event: &Subject<'_>) -> bool {
+fn filter_matches_event(payload: Value<'_>, event: &Subject<'_>) -> bool {
     let kind: Vec<&str> = event.kind.split('.').collect();
-    let types = values(payload, "types");
+    let types = member_values(payload, "types");
     let exact = [
         ("source", Some(event.source)),
         ("target", event.target),
@@ -37,9 +37,9 @@ fn matches(payload: Value<'_>, event: &Subject<'_>) -> bool {
         ("conversation_id", event.conversation_id),
         ("task_id", event.task_id),
     ];
-    (types.is_empty() || types.iter().any(|pattern| covers(&pattern.split('.').collect::<Vec<_>>(), &kind)))
+    (types.is_empty() || types.iter().any(|pattern| pattern_matches_type(&pattern.split('.').collect::<Vec<_>>(), &kind)))
         && exact.into_iter().all(|(name, value)| {
-            let any = values(payload, name);
+            let any = member_values(payload, name);
             any.is_empty() || any.iter().any(|wanted| Some(wanted.as_str()) == value)
         })
 }
@@ -57,7 +57,7 @@ fuzz_target!(|input: &[u8]| {
         conversation_id: Some("a"),
         task_id: None,
     };
-    assert_eq!(filter.matches(&event), matches(document.root, &event));
+    assert_eq!(filter.matches(&event), filter_matches_event(document.root, &event));
 
     let mut index = FilterIndex::default();
     index.insert(&filter, 1);

@@ -15,7 +15,7 @@ const FRAGMENTS_MAX: usize = 8;
 const HELD_BYTES_EXTRA: usize = 64 + 2 * 125;
 
 #[derive(Debug, PartialEq)]
-enum Heard {
+enum DecodedItem {
     Text(String),
     TooLarge,
     Ping(Vec<u8>),
@@ -31,7 +31,7 @@ fuzz_target!(|input: &[u8]| {
     assert_eq!(decode(sent.chunks(usize::from(cut).max(1))), whole);
 });
 
-fn decode<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<Heard> {
+fn decode<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<DecodedItem> {
     let mut decoder = MessageDecoder::new(MESSAGE_BYTES_MAX, FIRST_BYTES_MAX, FRAGMENTS_MAX);
     let (mut all, mut came) = (Vec::new(), 0);
     for chunk in chunks {
@@ -42,7 +42,7 @@ fn decode<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<Heard> {
             let (consumed, incoming) = decoder.decode(&mut chunk[at..]);
             at += consumed;
             let Some(incoming) = incoming else { break };
-            all.push(heard(incoming));
+            all.push(to_decoded_item(incoming));
         }
         assert_eq!(at, chunk.len(), "without a message everything is taken");
         assert!(decoder.held_bytes() <= (2 * came).min(MESSAGE_BYTES_MAX) + HELD_BYTES_EXTRA);
@@ -50,16 +50,16 @@ fn decode<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<Heard> {
     all
 }
 
-fn heard(incoming: Incoming<'_>) -> Heard {
+fn to_decoded_item(incoming: Incoming<'_>) -> DecodedItem {
     match incoming {
-        Incoming::Text(text) => Heard::Text(String::from_utf8(text.to_vec()).expect("texts are UTF-8")),
-        Incoming::TooLarge => Heard::TooLarge,
+        Incoming::Text(text) => DecodedItem::Text(String::from_utf8(text.to_vec()).expect("texts are UTF-8")),
+        Incoming::TooLarge => DecodedItem::TooLarge,
         Incoming::Ping(payload) => {
             assert!(payload.len() <= 125);
-            Heard::Ping(payload.to_vec())
+            DecodedItem::Ping(payload.to_vec())
         }
-        Incoming::Pong => Heard::Pong,
-        Incoming::Close(code) => Heard::Close(code.map(|code| code.value())),
-        Incoming::Fault(fault) => Heard::Fault(fault.code.value()),
+        Incoming::Pong => DecodedItem::Pong,
+        Incoming::Close(code) => DecodedItem::Close(code.map(|code| code.value())),
+        Incoming::Fault(fault) => DecodedItem::Fault(fault.code.value()),
     }
 }

@@ -1,13 +1,13 @@
 //! Qwen Code and Gemini CLI keep working, and obey the user's own hooks, whatever happens to our installation.
 
 use super::*;
-use crate::setup::{install_program, succeeded, write_script};
+use crate::setup::{expect_success, install_program, write_script};
 
 #[test]
 #[ignore = "needs Gemini CLI and network namespaces"]
 fn the_real_gemini_cli_and_its_users_hook_work_while_aep_relay_is_broken_or_removed() {
     run_isolated(|| {
-        let (_model, settings, program) = gemini_cli();
+        let (_model, settings, program) = prepare_gemini_cli();
         check_failures("gemini-cli", ".gemini", "BeforeTool", settings, &program, &|| {});
     });
 }
@@ -16,7 +16,7 @@ fn the_real_gemini_cli_and_its_users_hook_work_while_aep_relay_is_broken_or_remo
 #[ignore = "needs Qwen Code and network namespaces"]
 fn the_real_qwen_code_and_its_users_hook_work_while_aep_relay_is_broken_or_removed() {
     run_isolated(|| {
-        let (model, settings, program) = qwen_code("default");
+        let (model, settings, program) = prepare_qwen_code("default");
         let queue_turn = || {
             model.reply(qwen_command("touch hello.txt"));
             model.reply(qwen_reply(&json!({"content": "done"}), "stop"));
@@ -35,7 +35,7 @@ fn check_failures(
     queue_turn: &dyn Fn(),
 ) {
     assert_isolated();
-    let home = Home::new();
+    let home = TempHome::new();
     let project = home.0.join("project");
     fs::create_dir(&project).unwrap();
     let policy = "touch checked; if [ -e deny ]; then echo forbidden >&2; exit 2; fi";
@@ -44,7 +44,7 @@ fn check_failures(
     fs::create_dir(home.0.join(directory)).unwrap();
     fs::write(&path, settings.to_string()).unwrap();
     let program = install_program(&home.0.join("programs"));
-    succeeded(home.command(&program).args(["setup", "--agent", agent]).output().unwrap());
+    expect_success(home.command(&program).args(["setup", "--agent", agent]).output().unwrap());
     let installed = fs::read_to_string(&path).unwrap();
     let expect_run = |case: &str, runs: bool| {
         queue_turn();
@@ -61,7 +61,7 @@ fn check_failures(
     expect_run("the program fails with status 2", true);
 
     // An agent that was running during the removal still has the commands, which had no guard in 0.4.0.
-    succeeded(home.aep_relay(&["setup", "--remove"]).output().unwrap());
+    expect_success(home.aep_relay(&["setup", "--remove"]).output().unwrap());
     fs::write(&path, installed.replace(" || exit 1", "")).unwrap();
     expect_run("the setup was removed", true);
 

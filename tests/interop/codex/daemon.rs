@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::terminal::{call, function_call, outputs, start_with};
+use super::terminal::{function_call, reply_with_items, start_with, tool_call_reply};
 use super::{CONFIG, run_in_network_namespace};
 use crate::agents::{ModelReply, PRESENCE, ScriptedModel, TerminalAgent, set_terminal_idle};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::hooks::{Home, TOKEN};
-use crate::notify::{Notify, Ntfy};
+use crate::hooks::{TOKEN, TempHome};
+use crate::notify::{NotifyProcess, Ntfy};
 use crate::support::*;
 
 /// An MCP server with the tool `send-note`, which appends its argument `to` to the file `notes`.
@@ -34,38 +34,38 @@ done
 #[test]
 #[ignore = "needs Codex, Chromium and network namespaces"]
 fn the_real_codex_runs_a_command_once_whether_the_page_or_the_terminal_or_both_allow_it() {
-    run_in_network_namespace(first_answer_wins);
+    run_in_network_namespace(check_first_answer_wins);
 }
 
 #[test]
 #[ignore = "needs Codex and network namespaces"]
 fn an_answer_reaches_only_the_request_of_the_real_codex_that_was_shown() {
-    run_in_network_namespace(answers_reach_their_requests);
+    run_in_network_namespace(check_answers_reach_their_requests);
 }
 
 #[test]
 #[ignore = "needs Codex, ntfy and network namespaces"]
-fn the_real_codex_rings_only_for_a_question_that_its_user_leaves_unanswered() {
+fn the_real_codex_notifies_only_for_a_question_that_its_user_leaves_unanswered() {
     require::program("ntfy");
-    run_in_network_namespace(ringing);
+    run_in_network_namespace(check_notifications);
 }
 
 #[test]
 #[ignore = "needs Codex and network namespaces"]
 fn the_real_codex_asks_nobody_about_a_request_that_another_hook_decides() {
-    run_in_network_namespace(another_hook_decides);
+    run_in_network_namespace(check_another_hook_decides);
 }
 
 #[test]
 #[ignore = "needs Codex and network namespaces"]
 fn a_question_of_the_real_codex_moves_to_the_terminal_if_a_background_process_is_killed() {
-    run_in_network_namespace(killed_processes);
+    run_in_network_namespace(check_killed_background_processes);
 }
 
-fn killed_processes() {
+fn check_killed_background_processes() {
     let (mut codex, model, _daemon) = start("", |_| {});
     for (name, flag) in [("sharer", "--share-question"), ("listener", "--listen-for=")] {
-        model.reply(append(name));
+        model.reply(append_to_file_reply(name));
         next_shared_question(&mut codex, name);
         let home = codex.home.0.to_str().unwrap().to_owned();
         let has_flag_last = |process: &PathBuf| {
@@ -76,14 +76,14 @@ fn killed_processes() {
         for process in processes.filter(has_flag_last) {
             Command::new("kill").arg("-KILL").arg(process.file_name().unwrap()).status().unwrap();
         }
-        assert_eq!(codex.next("attention.resolved")["data"]["respond_via"], json!(["oob"]), "{name}");
+        assert_eq!(codex.next_event("attention.resolved")["data"]["respond_via"], json!(["oob"]), "{name}");
         codex.press_enter_until(name);
-        assert_eq!(codex.next("attention.resolved")["data"]["via"], "oob");
-        codex.next("tool.completed");
+        assert_eq!(codex.next_event("attention.resolved")["data"]["via"], "oob");
+        codex.next_event("tool.completed");
     }
 }
 
-fn first_answer_wins() {
+fn check_first_answer_wins() {
     let (mut codex, model, _daemon) = start("", |_| {});
     let url = format!("http://{}/#token={TOKEN}", codex.relay.address());
     let mut page = Page::open(&Chromium::find(), &codex.relay, &url);
@@ -92,25 +92,25 @@ fn first_answer_wins() {
 
     // The user has just typed.
     codex.press("\x1b[C");
-    model.reply(append("page"));
+    model.reply(append_to_file_reply("page"));
     next_shared_question(&mut codex, "echo page");
-    page.wait_for(".question .command", "echo page");
+    page.wait_for_text(".question .command", "echo page");
     page.press(".question button:enabled", "Allow");
-    codex.next("tool.completed");
+    codex.next_event("tool.completed");
     // An open prompt would take these keys.
     model.reply(final_message());
-    codex.next("run.finished");
+    codex.next_event("run.finished");
     submit_prompt(&mut codex, "continue");
 
-    model.reply(append("terminal"));
+    model.reply(append_to_file_reply("terminal"));
     next_shared_question(&mut codex, "echo terminal");
-    page.wait_for(".question .command", "echo terminal");
+    page.wait_for_text(".question .command", "echo terminal");
     codex.press_enter_until("terminal");
-    let resolved = codex.next("attention.resolved");
+    let resolved = codex.next_event("attention.resolved");
     assert_eq!((&resolved["data"]["resolution"], &resolved["data"]["via"]), (&"answered".into(), &"oob".into()));
-    page.wait("the card has no buttons", "!document.querySelector('.question .choices button:enabled')");
-    codex.next("tool.completed");
-    codex.expect_types(&format!(
+    page.wait_until_true("the card has no buttons", "!document.querySelector('.question .choices button:enabled')");
+    codex.next_event("tool.completed");
+    codex.expect_event_types(&format!(
         "session.started run.started {from_page} run.finished run.started {asked} attention.resolved tool.completed"
     ));
 
@@ -118,61 +118,61 @@ fn first_answer_wins() {
     let delays = [0, 10, 25, 50];
     for delay in delays {
         let name = format!("both{delay}");
-        model.reply(append(&name));
+        model.reply(append_to_file_reply(&name));
         let question = next_shared_question(&mut codex, &format!("echo {name}"));
         // Codex ignores keys for a moment after it has drawn a prompt.
         thread::sleep(Duration::from_millis(1500));
-        codex.answer(&question, "allow");
+        codex.choose_option(&question, "allow");
         thread::sleep(Duration::from_millis(delay));
         codex.press("\r");
-        assert_eq!(codex.next("attention.resolved")["subject"], question["id"]);
-        codex.next("tool.completed");
+        assert_eq!(codex.next_event("attention.resolved")["subject"], question["id"]);
+        codex.next_event("tool.completed");
     }
     model.reply(final_message());
-    codex.next("run.finished");
+    codex.next_event("run.finished");
     submit_prompt(&mut codex, "again");
     for name in delays.map(|delay| format!("both{delay}")).iter().map(String::as_str).chain(["page", "terminal"]) {
         assert_eq!(fs::read_to_string(codex.project.join(name)).unwrap(), format!("{name}\n"));
     }
 
-    model.reply(append("closed"));
+    model.reply(append_to_file_reply("closed"));
     next_shared_question(&mut codex, "echo closed");
     codex.close_terminal();
-    assert_eq!(codex.next("attention.resolved")["data"]["resolution"], "dismissed");
-    assert_eq!(codex.next("session.ended")["data"]["reason"], "killed");
+    assert_eq!(codex.next_event("attention.resolved")["data"]["resolution"], "dismissed");
+    assert_eq!(codex.next_event("session.ended")["data"]["reason"], "killed");
     assert!(!codex.project.join("closed").exists());
 }
 
-fn answers_reach_their_requests() {
+fn check_answers_reach_their_requests() {
     let server = format!("[mcp_servers.notes]\ncommand = \"sh\"\nargs = [\"-c\", {}]\n", json!(MCP_SERVER));
     let (mut codex, model, _daemon) = start(&server, |_| {});
 
     // Two parallel calls differ only in their directory.
     let calls = ["left", "right"].map(|directory| {
         fs::create_dir(codex.project.join(directory)).unwrap();
-        let mut arguments = escalated("echo \"it's $((1 + 1))\" >> 'a file'");
+        let mut arguments = escalated_command_arguments("echo \"it's $((1 + 1))\" >> 'a file'");
         arguments["workdir"] = directory.into();
         function_call("exec_command", directory, &arguments)
     });
-    model.reply(outputs(&calls));
-    let mut questions = [(); 2].map(|()| codex.next("attention.requested"));
+    model.reply(reply_with_items(&calls));
+    let mut questions = [(); 2].map(|()| codex.next_event("attention.requested"));
     questions.sort_by_key(|question| prompt(question).contains("project/right"));
-    codex.answer(&questions[1], "allow");
-    assert_eq!(codex.next("attention.resolved")["subject"], questions[1]["id"]);
-    codex.reply(&questions[0], &json!({"text": "Use another directory"}));
-    assert_eq!(codex.next("tool.denied")["cause"], questions[0]["cause"]);
+    codex.choose_option(&questions[1], "allow");
+    assert_eq!(codex.next_event("attention.resolved")["subject"], questions[1]["id"]);
+    codex.send_answer(&questions[0], &json!({"text": "Use another directory"}));
+    assert_eq!(codex.next_event("tool.denied")["cause"], questions[0]["cause"]);
     // The reason reaches the model as a message of the user.
-    assert!(codex.next("run.started")["data"].to_string().contains("Use another directory"));
+    assert!(codex.next_event("run.started")["data"].to_string().contains("Use another directory"));
     assert_eq!(fs::read_to_string(codex.project.join("right/a file")).unwrap(), "it's 2\n");
     assert!(!codex.project.join("left/a file").exists());
 
     for (option, is_applied) in [("deny", false), ("allow", true)] {
         let patch = "cd left && apply_patch <<'EOF'\n*** Begin Patch\n*** Add File: new.txt\n+text\n*** End Patch\nEOF";
-        model.reply(call("exec_command", option, &json!({"cmd": patch})));
+        model.reply(tool_call_reply("exec_command", option, &json!({"cmd": patch})));
         let question = next_shared_question(&mut codex, "new.txt");
         assert!(prompt(&question).contains("Working directory: ~/project/left"), "{question}");
-        codex.answer(&question, option);
-        codex.next(if is_applied { "tool.completed" } else { "tool.denied" });
+        codex.choose_option(&question, option);
+        codex.next_event(if is_applied { "tool.completed" } else { "tool.denied" });
         assert_eq!(codex.project.join("left/new.txt").exists(), is_applied);
     }
 
@@ -181,42 +181,43 @@ fn answers_reach_their_requests() {
         call["namespace"] = "mcp__notes".into();
         call
     });
-    model.reply(outputs(&calls));
+    model.reply(reply_with_items(&calls));
     for _call in &calls {
-        let question = codex.next("attention.requested");
+        let question = codex.next_event("attention.requested");
         assert_eq!(question["data"]["respond_via"], json!(["control", "oob"]), "{question}");
-        codex.answer(&question, if prompt(&question).contains("to: bob") { "allow" } else { "deny" });
+        codex.choose_option(&question, if prompt(&question).contains("to: bob") { "allow" } else { "deny" });
     }
     model.reply(final_message());
-    codex.next("run.finished");
+    codex.next_event("run.finished");
     assert_eq!(fs::read_to_string(codex.project.join("notes")).unwrap(), "bob\n");
 }
 
-fn ringing() {
+fn check_notifications() {
     let (mut codex, model, _daemon) = start("", |_| {});
     let mut ntfy = Ntfy::start(free_address());
     // A busy machine needs more than the default of `--after` to draw the prompt and to press the key.
     let flags = ["--format=ntfy", "--link=http://127.0.0.1:8787", "--after=10s", "--capture=redacted"];
-    let _notify = Notify::start(&codex.relay, &format!("http://{}/agents", ntfy.address), &flags);
+    let _notify = NotifyProcess::start(&codex.relay, &format!("http://{}/agents", ntfy.address), &flags);
 
-    model.reply(call("exec_command", "long", &escalated("touch approved; sleep 15")));
+    model.reply(tool_call_reply("exec_command", "long", &escalated_command_arguments("touch approved; sleep 15")));
     next_shared_question(&mut codex, "approved");
     codex.press_enter_until("approved");
 
-    model.reply(append("left"));
+    model.reply(append_to_file_reply("left"));
     let question = next_shared_question(&mut codex, "echo left");
     codex.press("\x1b[B");
-    let presence = std::iter::repeat_with(|| codex.next(PRESENCE)).find(|event| event["subject"] == question["id"]);
+    let presence =
+        std::iter::repeat_with(|| codex.next_event(PRESENCE)).find(|event| event["subject"] == question["id"]);
     assert_eq!(presence.unwrap()["data"], json!({"at_desk": true}));
     set_terminal_idle(&codex.home.0.join("terminal"), 60);
-    assert_eq!(codex.next(PRESENCE)["data"], json!({"at_desk": false}));
-    let message = ntfy.message()["message"].to_string();
+    assert_eq!(codex.next_event(PRESENCE)["data"], json!({"at_desk": false}));
+    let message = ntfy.next_message()["message"].to_string();
     assert!(message.contains("is waiting for an answer") && message.contains("echo left"), "{message}");
-    codex.answer(&question, "allow");
+    codex.choose_option(&question, "allow");
     wait_until("the command has run", || codex.project.join("left").exists());
 }
 
-fn another_hook_decides() {
+fn check_another_hook_decides() {
     let (mut codex, model, _daemon) = start("", |home| {
         let path = home.0.join(".codex/hooks.json");
         let mut settings: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -229,26 +230,26 @@ fn another_hook_decides() {
         settings["hooks"]["PermissionRequest"].as_array_mut().unwrap().push(own);
         fs::write(path, settings.to_string()).unwrap();
     });
-    codex.pretend_absence();
-    model.reply(append("trusted"));
-    codex.next("tool.completed");
-    model.reply(append("forbidden"));
-    model.reply(append("other"));
+    codex.simulate_absent_user();
+    model.reply(append_to_file_reply("trusted"));
+    codex.next_event("tool.completed");
+    model.reply(append_to_file_reply("forbidden"));
+    model.reply(append_to_file_reply("other"));
     let question = next_shared_question(&mut codex, "echo other");
     // The denied call never ends, and its process must not take this request for its own, however long it waits.
     thread::sleep(Duration::from_secs(3));
-    codex.answer(&question, "allow");
-    codex.next("tool.completed");
+    codex.choose_option(&question, "allow");
+    codex.next_event("tool.completed");
     model.reply(final_message());
-    codex.next("run.finished");
-    codex.expect_types(
+    codex.next_event("run.finished");
+    codex.expect_event_types(
         "session.started run.started tool.requested tool.completed tool.requested tool.requested attention.requested \
          control.accepted attention.answered attention.resolved tool.completed run.finished",
     );
 }
 
 /// Starts Codex and its daemon, with `more_config` and after `configure`.
-fn start(more_config: &str, configure: fn(&Home)) -> (TerminalAgent, ScriptedModel, RunningDaemon) {
+fn start(more_config: &str, configure: fn(&TempHome)) -> (TerminalAgent, ScriptedModel, RunningDaemon) {
     let config = CONFIG.replace("daemon_auto_start = false", "") + more_config;
     let (codex, model) = start_with(&config, "go", configure);
     let daemon = RunningDaemon(codex.home.0.join(".codex/app-server-daemon"));
@@ -258,7 +259,7 @@ fn start(more_config: &str, configure: fn(&Home)) -> (TerminalAgent, ScriptedMod
 
 /// Returns the next question, once the terminal asks too. Both must show `text`.
 fn next_shared_question(codex: &mut TerminalAgent, text: &str) -> Value {
-    let question = codex.next("attention.requested");
+    let question = codex.next_event("attention.requested");
     assert!(prompt(&question).contains(text), "{question}");
     assert_eq!(question["data"]["respond_via"], json!(["control", "oob"]), "{question}");
     assert_eq!(question["data"]["needs_hold"], Value::Null);
@@ -274,20 +275,22 @@ fn prompt(question: &Value) -> &str {
 fn submit_prompt(codex: &mut TerminalAgent, text: &str) {
     // Codex would take Enter for a part of the text if it came without the end of a paste.
     codex.press(&format!("\x1b[200~{text}\x1b[201~\r"));
-    assert!(codex.next("run.started")["data"].to_string().contains(text));
+    assert!(codex.next_event("run.started")["data"].to_string().contains(text));
 }
 
-fn escalated(command: &str) -> Value {
+fn escalated_command_arguments(command: &str) -> Value {
     json!({"cmd": command, "justification": "Run it?", "sandbox_permissions": "require_escalated"})
 }
 
 /// Returns a reply that needs permission to append `name` to the file `name`.
-fn append(name: &str) -> ModelReply {
-    call("exec_command", name, &escalated(&format!("echo {name} >> {name}")))
+fn append_to_file_reply(name: &str) -> ModelReply {
+    tool_call_reply("exec_command", name, &escalated_command_arguments(&format!("echo {name} >> {name}")))
 }
 
 fn final_message() -> ModelReply {
-    outputs(&[json!({"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]})])
+    reply_with_items(&[
+        json!({"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}),
+    ])
 }
 
 /// The directory of the daemon that a test's Codex has started. Dropping it kills the daemon and its updater.

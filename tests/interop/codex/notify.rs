@@ -8,9 +8,9 @@ use serde_json::json;
 use super::{configure_codex, run_in_network_namespace, start_codex, start_model};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::hooks::{Home, PATIENT};
+use crate::hooks::{PATIENT, TempHome};
 use crate::namespace::assert_isolated;
-use crate::notify::{Notify, Ntfy};
+use crate::notify::{NotifyProcess, Ntfy};
 use crate::support::*;
 
 /// Kills Codex if the test fails. It would otherwise wait for its model forever.
@@ -27,12 +27,12 @@ impl Drop for RunningCodex {
 #[ignore = "needs Codex, Chromium and ntfy"]
 fn the_link_in_an_ntfy_message_lets_a_phone_allow_the_command_of_the_real_codex() {
     require::program("ntfy");
-    run_in_network_namespace(inside_the_network_namespace);
+    run_in_network_namespace(check_approval_through_ntfy_link);
 }
 
-fn inside_the_network_namespace() {
+fn check_approval_through_ntfy_link() {
     assert_isolated();
-    let home = Home::new();
+    let home = TempHome::new();
     let (model, _tool_outputs) = start_model();
     let mut install = home.aep_relay(&["hook", "install", "codex", "--url=http://127.0.0.1:8787", PATIENT]);
     install.args(["--capture=redacted", "--wait=5m", "--wait-unattended=5s"]);
@@ -44,7 +44,7 @@ fn inside_the_network_namespace() {
     configure_codex(&home, model);
     let mut ntfy = Ntfy::start(free_address());
     let to = format!("http://{}/agents", ntfy.address);
-    let notify = Notify::start(&relay, &to, &["--format=ntfy", "--link=http://127.0.0.1:8787"]);
+    let notify = NotifyProcess::start(&relay, &to, &["--format=ntfy", "--link=http://127.0.0.1:8787"]);
     let project = home.0.join("shop");
     fs::create_dir(&project).unwrap();
     let mut exec = RunningCodex(start_codex(&home, &project));
@@ -52,18 +52,18 @@ fn inside_the_network_namespace() {
     page.resize(390, 664);
 
     // The message is sent after `--wait-unattended` has passed, so only the notifier's hold keeps the question open.
-    let message = ntfy.message();
+    let message = ntfy.next_message();
     // The session's name also has a Git branch if the temporary directory is inside a repository.
     let text = message["message"].as_str().unwrap();
     assert!(text.starts_with("codex in shop ") && text.ends_with("waiting for an answer"), "{text}\n{}", notify.log());
     assert!(!message.to_string().contains(token.trim()) && !message.to_string().contains("hello.txt"), "{message}");
     page.visit(message["click"].as_str().unwrap());
-    page.wait_for("h2", "This relay requires a token");
+    page.wait_for_text("h2", "This relay requires a token");
     page.fill("#token", "");
-    page.enter(token.trim());
-    page.wait_for(".question pre", "touch hello.txt");
-    page.wait_for(".question button:enabled", "Allow");
-    page.wait("the card is still", "!document.querySelector('.moving')");
+    page.type_and_submit(token.trim());
+    page.wait_for_text(".question pre", "touch hello.txt");
+    page.wait_for_text(".question button:enabled", "Allow");
+    page.wait_until_true("the card is still", "!document.querySelector('.moving')");
     let allow = page.evaluate("document.querySelector('.choices button').getBoundingClientRect().toJSON()");
     let [x, top, bottom] = ["x", "top", "bottom"].map(|side| allow[side].as_f64().unwrap());
     assert!(bottom - top >= 44.0 && top >= 0.0 && bottom <= 664.0, "{allow}");

@@ -10,11 +10,11 @@ use std::process::{Child, Command, Stdio};
 use super::{configure_codex, run_in_network_namespace, start_codex, start_model};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::hooks::{Home, PATIENT};
+use crate::hooks::{PATIENT, TempHome};
 use crate::namespace::assert_isolated;
 use crate::notify::Ntfy;
 use crate::setup::doctor::TlsDestination;
-use crate::setup::{failed, in_terminal, succeeded};
+use crate::setup::{expect_failure, expect_success, terminal_command};
 use crate::support::*;
 
 const SYSTEMD: &str = "/lib/systemd/systemd";
@@ -27,7 +27,7 @@ struct UserSystemd {
 
 impl UserSystemd {
     /// Creates a control group below that of this process.
-    fn create_group() -> Option<PathBuf> {
+    fn create_cgroup() -> Option<PathBuf> {
         let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
         let root = mounts.lines().find(|mount| mount.contains(" cgroup2 "))?.split(' ').nth(1)?;
         let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
@@ -39,11 +39,11 @@ impl UserSystemd {
     fn is_available() -> bool {
         let may_mount = Command::new("unshare").args(["-Cm", "true"]).output().is_ok_and(|done| done.status.success());
         let may_kill = |group: PathBuf| group.join("cgroup.kill").exists() & fs::remove_dir(group).is_ok();
-        may_mount && fs::exists(SYSTEMD).unwrap() && Self::create_group().is_some_and(may_kill)
+        may_mount && fs::exists(SYSTEMD).unwrap() && Self::create_cgroup().is_some_and(may_kill)
     }
 
-    fn start(home: &Home, runtime: &Home) -> Self {
-        let group = Self::create_group().unwrap();
+    fn start(home: &TempHome, runtime: &TempHome) -> Self {
+        let group = Self::create_cgroup().unwrap();
         // Private mounts show systemd only its own group, and make it believe that it has booted the machine.
         let mounts = "mount -t cgroup2 none /sys/fs/cgroup && mount -t tmpfs none /run && mkdir -p /run/systemd/system";
         let script =
@@ -71,7 +71,7 @@ impl Drop for UserSystemd {
 }
 
 /// Reads the QR code that a terminal shows in half blocks.
-fn scan(printed: &str) -> String {
+fn decode_qr_code(printed: &str) -> String {
     let is_module = |character: &char| " ▀▄█".contains(*character);
     let lines = printed.lines().filter(|line| line.starts_with("\x1b["));
     let rows: Vec<Vec<char>> = lines.map(|line| line.chars().filter(is_module).collect()).collect();
@@ -84,16 +84,16 @@ fn scan(printed: &str) -> String {
 #[ignore = "needs Codex, Chromium, a systemd user instance and ntfy"]
 fn after_setup_a_phone_allows_a_command_of_the_real_codex_before_and_after_a_reboot() {
     let remedy = "install systemd, and run as root with cgroup v2";
-    require::present("a systemd user instance", remedy, UserSystemd::is_available().then_some(()));
+    require::unwrap_or_explain("a systemd user instance", remedy, UserSystemd::is_available().then_some(()));
     require::program("ntfy");
-    run_in_network_namespace(inside_the_network_namespace);
+    run_in_network_namespace(check_approval_after_setup_and_reboot);
 }
 
-fn inside_the_network_namespace() {
+fn check_approval_after_setup_and_reboot() {
     assert_isolated();
-    let home = Home::new();
+    let home = TempHome::new();
     // The path of a Unix socket must be short.
-    let runtime = Home(PathBuf::from(format!("/tmp/aep-relay-runtime-{}", std::process::id())));
+    let runtime = TempHome(PathBuf::from(format!("/tmp/aep-relay-runtime-{}", std::process::id())));
     fs::create_dir(&runtime.0).unwrap();
     let mut systemd = Some(UserSystemd::start(&home, &runtime));
     let (model, _tool_outputs) = start_model();
@@ -110,7 +110,8 @@ fn inside_the_network_namespace() {
     let set_up = |answer: &str| {
         let hooks = format!("--hook-flags '--capture redacted --wait-while-away --wait-unattended 15s {PATIENT}'");
         let notify = format!("--notify http://{}/agents --notify-flags '--after 1s'", ntfy.address);
-        let mut setup = as_user(in_terminal(&home, &format!("setup --link http://localhost:8787 {notify} {hooks}")));
+        let mut setup =
+            as_user(terminal_command(&home, &format!("setup --link http://localhost:8787 {notify} {hooks}")));
         let mut setup = setup.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut keyboard = setup.stdin.take().unwrap();
         writeln!(keyboard, "{answer}").unwrap();
@@ -121,71 +122,71 @@ fn inside_the_network_namespace() {
         let unit = directory.join("aep-relay.service");
         fs::create_dir_all(directory).unwrap();
         fs::write(&unit, "[Service]\nExecStart=/bin/true\n").unwrap();
-        succeeded(systemctl(&["daemon-reload"]).unwrap());
-        failed(run(&["setup"]), "setup did not write");
-        assert!(succeeded(run(&["setup", "--remove"])).contains("nothing to remove"));
+        expect_success(systemctl(&["daemon-reload"]).unwrap());
+        expect_failure(run(&["setup"]), "setup did not write");
+        assert!(expect_success(run(&["setup", "--remove"])).contains("nothing to remove"));
         fs::remove_file(unit).unwrap();
     }
 
-    failed(set_up("n"), "nothing was changed");
+    expect_failure(set_up("n"), "nothing was changed");
     assert!(!home.0.join(".config/aep-relay").exists());
-    let sign_in = scan(&succeeded(set_up("")));
+    let sign_in = decode_qr_code(&expect_success(set_up("")));
     assert!(data.join("aep-relay/history.db").exists());
-    assert_eq!(ntfy.message()["title"], "Test notification");
+    assert_eq!(ntfy.next_message()["title"], "Test notification");
     fs::write(home.0.join(".codex/config.toml"), super::CONFIG.replace("ADDRESS", &model.to_string())).unwrap();
-    failed(run(&["doctor"]), "codex skips the hooks");
+    expect_failure(run(&["doctor"]), "codex skips the hooks");
     configure_codex(&home, model);
 
-    let mut phone = Page::open(&Chromium::find(), &Relay::plain(), &sign_in);
-    phone.wait("the token is remembered", "localStorage.length > 0");
+    let mut phone = Page::open(&Chromium::find(), &Relay::start_default(), &sign_in);
+    phone.wait_until_true("the token is remembered", "localStorage.length > 0");
     let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
     for day in ["monday", "tuesday"] {
-        assert!(succeeded(run(&["doctor"])).contains("ok       codex trusts the hooks"));
-        assert_eq!(ntfy.message()["title"], "Test notification");
+        assert!(expect_success(run(&["doctor"])).contains("ok       codex trusts the hooks"));
+        assert_eq!(ntfy.next_message()["title"], "Test notification");
         let project = home.0.join(day);
         fs::create_dir(&project).unwrap();
         let mut exec = start_codex(&home, &project);
-        let message = ntfy.message();
+        let message = ntfy.next_message();
         assert!(!message.to_string().contains(token.trim()), "{message}");
         phone.open_tab(message["click"].as_str().unwrap());
-        phone.wait_for(".question", day);
+        phone.wait_for_text(".question", day);
         phone.press(".question button:enabled", "Allow");
         wait_until("Codex exits", || exec.try_wait().unwrap().is_some());
         assert!(project.join("hello.txt").exists());
 
         drop(systemd.take());
-        failed(run(&["roster"]), "does not answer");
+        expect_failure(run(&["roster"]), "does not answer");
         systemd = Some(UserSystemd::start(&home, &runtime));
     }
-    let history = succeeded(run(&["tail", "--from=all", "--no-follow", "--json"]));
+    let history = expect_success(run(&["tail", "--from=all", "--no-follow", "--json"]));
     assert!(history.contains("monday") && history.contains("tuesday"), "{history}");
 
-    succeeded(systemctl(&["stop", "aep-relay-notify"]).unwrap());
-    failed(run(&["doctor"]), "the service aep-relay-notify is not running");
-    succeeded(systemctl(&["disable", "aep-relay"]).unwrap());
-    failed(run(&["doctor"]), "the service aep-relay does not start at login");
+    expect_success(systemctl(&["stop", "aep-relay-notify"]).unwrap());
+    expect_failure(run(&["doctor"]), "the service aep-relay-notify is not running");
+    expect_success(systemctl(&["disable", "aep-relay"]).unwrap());
+    expect_failure(run(&["doctor"]), "the service aep-relay does not start at login");
     for arguments in [&["setup", "--no-notify"][..], &["setup", "--remove"], &["doctor"]] {
-        failed(home.aep_relay(arguments).output().unwrap(), "cannot reach your service manager");
+        expect_failure(home.aep_relay(arguments).output().unwrap(), "cannot reach your service manager");
     }
-    succeeded(run(&["setup"]));
-    succeeded(run(&["doctor"]));
+    expect_success(run(&["setup"]));
+    expect_success(run(&["doctor"]));
 
     // The service gets a private CA from the shell that runs setup, and doctor notices if it has lost it.
     let mut destination = TlsDestination::start();
     let ca = data.join("ca.pem");
-    fs::copy(Certificate::ca(), &ca).unwrap();
+    fs::copy(Certificate::ca_path(), &ca).unwrap();
     let run_with_ca =
         |arguments: &[&str]| as_user(home.aep_relay(arguments)).env("SSL_CERT_FILE", &ca).output().unwrap();
-    succeeded(run_with_ca(&["setup", &destination.flag("agents")]));
-    destination.expect("Test notification");
+    expect_success(run_with_ca(&["setup", &destination.flag("agents")]));
+    destination.expect_message("Test notification");
     let unit = home.0.join(".config/systemd/user/aep-relay-notify.service");
     fs::write(&unit, fs::read_to_string(&unit).unwrap().replace("Environment=", "#")).unwrap();
-    succeeded(systemctl(&["daemon-reload"]).unwrap());
-    succeeded(systemctl(&["restart", "aep-relay-notify"]).unwrap());
-    failed(run_with_ca(&["doctor"]), "notify cannot deliver");
+    expect_success(systemctl(&["daemon-reload"]).unwrap());
+    expect_success(systemctl(&["restart", "aep-relay-notify"]).unwrap());
+    expect_failure(run_with_ca(&["doctor"]), "notify cannot deliver");
 
-    succeeded(run(&["setup", "--remove"]));
-    failed(run(&["roster"]), "does not answer");
-    let units = succeeded(systemctl(&["list-units", "--all", "--plain", "--no-legend", "aep-relay*"]).unwrap());
+    expect_success(run(&["setup", "--remove"]));
+    expect_failure(run(&["roster"]), "does not answer");
+    let units = expect_success(systemctl(&["list-units", "--all", "--plain", "--no-legend", "aep-relay*"]).unwrap());
     assert_eq!(units, "");
 }

@@ -25,7 +25,7 @@ pub fn require_tools() {
 }
 
 /// Returns the recipe's code block in this language, for a relay on `localhost`.
-pub fn recipe(language: &str) -> String {
+pub fn recipe_block(language: &str) -> String {
     let manual = include_str!("../../../docs/guide/security.md");
     let (_, section) = manual.split_once("\n### A team with single sign-on\n").unwrap();
     let (_, block) = section.split_once(&format!("```{language}\n")).unwrap();
@@ -52,18 +52,18 @@ impl Deployment {
 
         let (provider, issuer) = start_provider(directory);
         let local = |language| {
-            let text = recipe(language).replace("https://login.example.com", &issuer);
+            let text = recipe_block(language).replace("https://login.example.com", &issuer);
             let folders = ["/etc/aep-relay", "/var/lib/aep-relay", "/etc/oauth2-proxy"];
             folders.into_iter().fold(text, |text, folder| text.replace(folder, directory.to_str().unwrap()))
         };
-        let private_ca = format!("[[auth.jwt]]\nca-file = {:?}\n", Certificate::ca());
+        let private_ca = format!("[[auth.jwt]]\nca-file = {:?}\n", Certificate::ca_path());
         let config = local("toml").replace("[[auth.jwt]]\n", &private_ca);
         write("relay.toml", &format!("compression = true\nwrite-delay = '200ms'\n{config}"));
         let relay = start_relay(directory);
 
         write("oauth2-proxy.cfg", &local("ini").replace(r#"cookie_refresh = "1m""#, r#"cookie_refresh = "1s""#));
         let mut command = Command::new(require::program("oauth2-proxy"));
-        command.env_clear().env("SSL_CERT_FILE", Certificate::ca()).current_dir(directory);
+        command.env_clear().env("SSL_CERT_FILE", Certificate::ca_path()).current_dir(directory);
         let proxy = Program::start(command.args(["--config", "oauth2-proxy.cfg"]));
         wait_until("oauth2-proxy listens", || TcpStream::connect("127.0.0.1:443").is_ok());
         Self { relay, directory: directory.to_owned(), _programs: [provider, proxy] }
@@ -75,20 +75,20 @@ impl Deployment {
     }
 
     pub fn restart_relay(&mut self) {
-        assert!(self.relay.term().success());
+        assert!(self.relay.terminate().success());
         self.relay = start_relay(&self.directory);
     }
 
     /// Opens the watch page in a new browser, and signs in as a member of `group`.
     pub fn sign_in(&self, group: &str) -> Page {
         let mut page = Page::open(&Chromium::find(), &self.relay, PAGE_URL);
-        page.wait_for("button", "Sign-in");
+        page.wait_for_text("button", "Sign-in");
         page.fill("[name=login]", group);
         page.fill("[name=password]", "any");
         page.press_to_reload("button");
-        page.wait_for("button", "Continue");
+        page.wait_for_text("button", "Continue");
         page.press_to_reload("button");
-        page.wait_for("#link", "live");
+        page.wait_for_text("#link", "live");
         page
     }
 }
@@ -102,7 +102,7 @@ fn start_provider(directory: &Path) -> (Program, String) {
     let mut command = Command::new("node");
     command.args(["login.mjs", "cert.pem", "key.pem", CLIENT_SECRET, &format!("{PAGE_URL}oauth2/callback")]);
     let mut program = Program::start(command.current_dir(directory));
-    let issuer = std::iter::repeat_with(|| program.line()).find(|line| line.starts_with("https://")).unwrap();
+    let issuer = std::iter::repeat_with(|| program.expect_line()).find(|line| line.starts_with("https://")).unwrap();
     (program, issuer)
 }
 

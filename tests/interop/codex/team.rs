@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::sign_on::{self, Deployment, PAGE_URL};
 use super::{assert_isolated, configure_codex, run_in_network_namespace, start_codex, start_model};
 use crate::devtools::Page;
-use crate::hooks::{Home, PATIENT};
+use crate::hooks::{PATIENT, TempHome};
 use crate::support::*;
 
 const HOOK_TOKEN: &str = "token-of-the-developer";
@@ -27,20 +27,20 @@ const ALLOW: &str = ".question button:enabled";
 #[ignore = "needs Codex, Chromium, oauth2-proxy, oidc-provider and network namespaces"]
 fn a_teammate_approves_through_single_sign_on_but_other_teams_and_origins_cannot() {
     sign_on::require_tools();
-    run_in_network_namespace(inside_the_network_namespace);
+    run_in_network_namespace(check_team_approval);
 }
 
-fn inside_the_network_namespace() {
+fn check_team_approval() {
     assert_isolated();
-    let (server, developer) = (Home::new(), Home::new());
+    let (server, developer) = (TempHome::new(), TempHome::new());
     let mut deployment = Deployment::start(&server.0, HOOK_TOKEN);
     install_hooks(&developer);
     let (model, _tool_outputs) = start_model();
     configure_codex(&developer, model);
     let [mut teammate, mut outsider] = ["payments", "search"].map(|group| deployment.sign_in(group));
 
-    let turn = Turn::start(&developer, "first", &mut teammate);
-    let question = open_question(&mut teammate);
+    let turn = WaitingCodexRun::start(&developer, "first", &mut teammate);
+    let question = find_open_question(&mut teammate);
     assert!(question["session"].as_str().unwrap().starts_with("payments/ann/"), "{question}");
 
     // Another team connects, but gets no event and cannot answer, even with the ids of the session and the question.
@@ -53,13 +53,13 @@ fn inside_the_network_namespace() {
     // A page on another port runs in the teammate's browser, which sends the teammate's cookie.
     teammate.visit(&serve_other_origin());
     assert_eq!(try_to_answer(&mut teammate, &question), json!({"socket": "refused", "history": "refused"}));
-    let complaints = teammate.complaints().concat();
+    let complaints = teammate.take_browser_errors().concat();
     assert!(complaints.contains("Unexpected response code: 403"), "the relay refuses, not the proxy: {complaints}");
     teammate.visit(PAGE_URL);
     teammate.press("#sessions button", "question waiting");
     turn.allow(&mut teammate);
 
-    let turn = Turn::start(&developer, "after-expiry", &mut teammate);
+    let turn = WaitingCodexRun::start(&developer, "after-expiry", &mut teammate);
     // The proxy renews any token that is a second old, so the page gets a fresh one however long it takes to load.
     deployment.set_token_lifetime(Duration::from_secs(12));
     // The key changes with the token that the proxy adds.
@@ -68,14 +68,14 @@ fn inside_the_network_namespace() {
     wait_until("the proxy gets a short-lived token", || teammate.evaluate(page_key) != old_key);
     // This is the last reload: the page must recover from the expiry and the restart by itself.
     teammate.reload();
-    teammate.wait_for(".question pre", "touch hello.txt");
-    teammate.wait_for("#link", "live");
+    teammate.wait_for_text(".question pre", "touch hello.txt");
+    teammate.wait_for_text("#link", "live");
     deployment.set_token_lifetime(Duration::from_secs(3600));
     wait_for_reconnect(&mut teammate, "the token has expired");
     wait_until("the relay logs the expiry", || deployment.relay.stderr().contains("token-expired"));
     turn.allow(&mut teammate);
 
-    let turn = Turn::start(&developer, "after-restart", &mut teammate);
+    let turn = WaitingCodexRun::start(&developer, "after-restart", &mut teammate);
     deployment.restart_relay();
     wait_for_reconnect(&mut teammate, "Disconnected");
     turn.allow(&mut teammate);
@@ -84,35 +84,35 @@ fn inside_the_network_namespace() {
 /// Waits until the page has reported a disconnect for this reason, and is live again.
 #[track_caller]
 fn wait_for_reconnect(page: &mut Page, reason: &str) {
-    page.wait_for("#log", reason);
-    page.wait_for("#log", "Reconnected after");
-    page.wait_for("#link", "live");
+    page.wait_for_text("#log", reason);
+    page.wait_for_text("#log", "Reconnected after");
+    page.wait_for_text("#link", "live");
 }
 
 /// Runs the recipe's `hook install` command.
-fn install_hooks(home: &Home) {
+fn install_hooks(home: &TempHome) {
     fs::write(home.0.join("ann.token"), HOOK_TOKEN).unwrap();
-    let line = sign_on::recipe("sh");
+    let line = sign_on::recipe_block("sh");
     let mut install = home.aep_relay(&line.split_whitespace().skip(1).collect::<Vec<_>>());
-    let output = install.args([PATIENT, "--wait=5m", "--tls-ca"]).arg(Certificate::ca()).output().unwrap();
+    let output = install.args([PATIENT, "--wait=5m", "--tls-ca"]).arg(Certificate::ca_path()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
 /// A run of Codex that waits for permission to create a file.
-struct Turn {
+struct WaitingCodexRun {
     codex: Child,
     file: PathBuf,
 }
 
-impl Turn {
+impl WaitingCodexRun {
     /// Starts Codex in a new directory, and opens its question on the page.
-    fn start(home: &Home, name: &str, page: &mut Page) -> Self {
+    fn start(home: &TempHome, name: &str, page: &mut Page) -> Self {
         let project = home.0.join(name);
         fs::create_dir(&project).unwrap();
         let turn = Self { codex: start_codex(home, &project), file: project.join("hello.txt") };
         page.press("#sessions button", "question waiting");
-        page.wait_for(".question pre", &format!("Working directory: ~/{name}"));
-        page.wait_for(".question pre", "touch hello.txt");
+        page.wait_for_text(".question pre", &format!("Working directory: ~/{name}"));
+        page.wait_for_text(".question pre", "touch hello.txt");
         turn
     }
 
@@ -123,14 +123,14 @@ impl Turn {
         page.press(ALLOW, "Allow");
         wait_until("Codex exits", || self.codex.try_wait().unwrap().is_some());
         assert!(self.file.exists(), "the command ran");
-        page.wait(
+        page.wait_until_true(
             "the question closes",
             "!document.querySelector('#sessions').textContent.includes('question waiting')",
         );
     }
 }
 
-impl Drop for Turn {
+impl Drop for WaitingCodexRun {
     fn drop(&mut self) {
         let _ = self.codex.kill();
         let _ = self.codex.wait();
@@ -138,7 +138,7 @@ impl Drop for Turn {
 }
 
 /// Returns the `attention.requested` event of the only session.
-fn open_question(page: &mut Page) -> Value {
+fn find_open_question(page: &mut Page) -> Value {
     page.evaluate(
         "(async () => {
            const get = async (query) => (await fetch(`history${query}`)).json();
@@ -152,7 +152,7 @@ fn open_question(page: &mut Page) -> Value {
 /// Makes the current page read the relay and allow the command, with the browser's cookies. Returns what it got.
 fn try_to_answer(page: &mut Page, question: &Value) -> Value {
     let answer = command("control.attention.respond", question["session"].as_str().unwrap())
-        .text("subject", question["id"].as_str().unwrap())
+        .string_field("subject", question["id"].as_str().unwrap())
         .data(r#"{"answer":{"option":"allow"}}"#)
         .build();
     let script = "async (relay, answer) => {

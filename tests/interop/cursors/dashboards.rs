@@ -7,7 +7,7 @@ use std::thread;
 
 use serde_json::Value;
 
-use super::{Site, View, check_all_faults};
+use super::{ClientView, RelaySite, check_all_faults};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::firefox::Firefox;
@@ -24,12 +24,12 @@ const READ_DASHBOARDS: &str = "[...document.querySelectorAll('iframe')].map(({ t
 ])";
 
 /// Returns the documents of a website: each dashboard for each route, and last a page that has them all in frames.
-fn website(sites: &[Site]) -> Vec<String> {
+fn website_documents(sites: &[RelaySite]) -> Vec<String> {
     let (mut documents, mut frames) = (Vec::new(), String::from("<!doctype html>"));
     for page in MANUAL_PAGES {
-        let dashboard = tool::manual_block(page, "html");
+        let dashboard = tool::manual_code_block(page, "html");
         assert!(dashboard.contains("http://127.0.0.1:8787"), "{dashboard}");
-        for (route, url) in sites.iter().flat_map(Site::routes) {
+        for (route, url) in sites.iter().flat_map(RelaySite::routes) {
             frames +=
                 &format!(r#"<iframe title="the dashboard of {page}, {route}" src="/{}"></iframe>"#, documents.len());
             documents.push(dashboard.replace("http://127.0.0.1:8787", &url));
@@ -59,10 +59,10 @@ fn serve(documents: Vec<String>) -> SocketAddr {
     address
 }
 
-fn views(browser: &str, dashboards: Value) -> impl Iterator<Item = View> {
+fn client_views(browser: &str, dashboards: Value) -> impl Iterator<Item = ClientView> {
     let dashboards: Vec<(String, Option<String>, Vec<String>)> = serde_json::from_value(dashboards).unwrap();
     assert_eq!(dashboards.len(), MANUAL_PAGES.len() * 4);
-    dashboards.into_iter().map(move |(title, status, items)| View {
+    dashboards.into_iter().map(move |(title, status, items)| ClientView {
         client: format!("{browser} with {title}"),
         is_live: status.as_deref() == Some("live"),
         // An event's line ends with its type.
@@ -71,21 +71,21 @@ fn views(browser: &str, dashboards: Value) -> impl Iterator<Item = View> {
 }
 
 /// Serves the dashboards of all sites, and returns the URL of the page that contains them.
-fn serve_dashboards(sites: &[Site]) -> String {
-    let documents = website(sites);
+fn serve_dashboards(sites: &[RelaySite]) -> String {
+    let documents = website_documents(sites);
     let index = documents.len() - 1;
     format!("http://{}/{index}", serve(documents))
 }
 
 #[test]
 #[ignore = "needs Chromium and caddy"]
-fn the_manuals_dashboards_survive_a_cut_a_restart_a_stall_and_a_crash() {
+fn the_manuals_dashboards_survive_a_disconnect_a_restart_a_stall_and_a_crash() {
     let chromium = Chromium::find();
     require::program("caddy");
     check_all_faults(|sites| {
         let mut page = Page::open(&chromium, &sites[0].relay, "about:blank");
         page.visit(&serve_dashboards(sites));
-        move || views("Chromium", page.evaluate(READ_DASHBOARDS)).collect()
+        move || client_views("Chromium", page.evaluate(READ_DASHBOARDS)).collect()
     });
 }
 
@@ -95,6 +95,6 @@ fn the_manuals_dashboards_survive_the_same_faults_in_firefox() {
     require::programs(&["firefox", "geckodriver", "caddy"]);
     check_all_faults(|sites| {
         let firefox = Firefox::open(&sites[0].relay, &serve_dashboards(sites));
-        move || views("Firefox", firefox.evaluate(READ_DASHBOARDS)).collect()
+        move || client_views("Firefox", firefox.evaluate(READ_DASHBOARDS)).collect()
     });
 }

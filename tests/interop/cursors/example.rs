@@ -18,7 +18,7 @@ use crate::tool::{self, Program};
 type Sessions = BTreeMap<String, Vec<Value>>;
 
 /// Returns the manual's command, with `address` as the relay's and `directory` as the working directory.
-fn example(python: &Path, relay: &Relay, address: SocketAddr, directory: &Path) -> Command {
+fn example_command(python: &Path, relay: &Relay, address: SocketAddr, directory: &Path) -> Command {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let page = fs::read_to_string(root.join("docs/guide/clients.md")).unwrap();
     let shown = page.lines().find_map(|line| line.strip_prefix("AEP_URL=http://127.0.0.1:8787 python3 "));
@@ -53,7 +53,7 @@ impl Ledger {
     fn catch_up(&mut self, program: &mut Program) -> usize {
         let mut repeats = 0;
         while !self.missing.is_empty() {
-            let event: Value = serde_json::from_str(&program.line()).unwrap();
+            let event: Value = serde_json::from_str(&program.expect_line()).unwrap();
             if self.missing.remove(&event["id"].to_string()) {
                 self.printed.entry(event["session"].to_string()).or_default().push(event);
             } else {
@@ -77,23 +77,23 @@ fn the_example_gets_every_event_when_it_or_a_relay_with_history_crashes() {
         })
     };
     let (mut relay, mut ledger) = (start_relay(), Ledger::default());
-    let wire = Proxy::narrow(relay.address());
-    let mut command = example(&python, &relay, wire.address, &directory);
-    ledger.publish(&relay, &numbered("old", 0..10));
+    let wire = Proxy::with_small_buffer(relay.address());
+    let mut command = example_command(&python, &relay, wire.address, &directory);
+    ledger.publish(&relay, &numbered_events("old", 0..10));
     let mut program = Program::start(&mut command);
     ledger.catch_up(&mut program);
 
     // Each crash cuts a 1.2 MB event. In each round, sessions begin that the example cannot know of.
     for round in 0..3 {
         wire.stall_after(600_000 + round as usize);
-        ledger.publish(&relay, &[event("old", 10 + round).text("pad", &"€".repeat(400_000)).build()]);
-        ledger.publish(&relay, &numbered(&format!("before-crash-{round}"), 0..50));
-        wait_until("half of the large event has arrived", || wire.is_spent());
-        wire.down_during(|| {
+        ledger.publish(&relay, &[event("old", 10 + round).string_field("pad", &"€".repeat(400_000)).build()]);
+        ledger.publish(&relay, &numbered_events(&format!("before-crash-{round}"), 0..50));
+        wait_until("half of the large event has arrived", || wire.is_allowance_used_up());
+        wire.simulate_outage(|| {
             relay.kill();
             wire.stall_after(usize::MAX);
             relay = start_relay();
-            ledger.publish(&relay, &numbered(&format!("after-crash-{round}"), 0..50));
+            ledger.publish(&relay, &numbered_events(&format!("after-crash-{round}"), 0..50));
         });
         assert!(ledger.catch_up(&mut program) < 100, "the example started again instead of resuming");
     }
@@ -104,7 +104,7 @@ fn the_example_gets_every_event_when_it_or_a_relay_with_history_crashes() {
         ledger.catch_up(&mut program);
     }
     program.kill();
-    ledger.publish(&relay, &numbered("while-stopped", 0..100));
+    ledger.publish(&relay, &numbered_events("while-stopped", 0..100));
     assert!(ledger.catch_up(&mut Program::start(&mut command)) < 100, "the example ignored its saved cursor");
 }
 
@@ -118,8 +118,8 @@ fn the_example_reports_a_gap_and_exits_on_a_wrong_token() {
     File::create(directory.join("cursor.txt")).unwrap();
     // The second relay does not know the cursor that the first one issued.
     for expects_gap in [false, true] {
-        let (relay, mut ledger) = (Relay::plain(), Ledger::default());
-        let mut command = example(&python, &relay, relay.address(), &directory);
+        let (relay, mut ledger) = (Relay::start_default(), Ledger::default());
+        let mut command = example_command(&python, &relay, relay.address(), &directory);
         let mut program = Program::start(command.stderr(File::create(&errors).unwrap()));
         for seq in 0..3 {
             ledger.publish(&relay, &[event("s", seq).build()]);
@@ -129,7 +129,7 @@ fn the_example_reports_a_gap_and_exits_on_a_wrong_token() {
     }
 
     let relay = Relay::start(|options| _ = options.token("sesame"));
-    let mut command = example(&python, &relay, relay.address(), &directory);
+    let mut command = example_command(&python, &relay, relay.address(), &directory);
     command.env("AEP_TOKEN", "wrong").stderr(File::create(&errors).unwrap());
     assert_eq!(Program::start(&mut command).next_line(), None);
     assert!(fs::read_to_string(&errors).unwrap().contains("unauthorized"));

@@ -2,32 +2,32 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Site, View, check_all_faults};
+use super::{ClientView, RelaySite, check_all_faults};
 use crate::support::*;
 use crate::tool::{self, Program};
 
-fn script(name: &str) -> PathBuf {
+fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/cursors").join(name)
 }
 
 #[test]
 #[ignore = "needs Python, eventsource and caddy"]
-fn sse_libraries_survive_a_cut_a_restart_a_stall_and_a_crash() {
+fn sse_libraries_survive_a_disconnect_a_restart_a_stall_and_a_crash() {
     let python = require::python(&["httpx_sse", "ld_eventsource"]);
     let modules = require::variable("AEP_EVENTSOURCE_MODULES", "eventsource");
     require::program("caddy");
     check_all_faults(|sites| {
         let mut clients = Vec::new();
-        for (route, url) in sites.iter().flat_map(Site::routes) {
+        for (route, url) in sites.iter().flat_map(RelaySite::routes) {
             for library in ["eventsource", "launchdarkly-eventsource", "httpx-sse"] {
                 let is_node = library == "eventsource";
                 let mut command = tool::command(if is_node { "node".as_ref() } else { &*python }, &sites[0].relay);
                 if is_node {
-                    command.env("NODE_PATH", &modules).arg(script("follow.mjs"));
+                    command.env("NODE_PATH", &modules).arg(script_path("follow.mjs"));
                 } else {
-                    command.arg("-Bu").arg(script("follow.py")).arg(library);
+                    command.arg("-Bu").arg(script_path("follow.py")).arg(library);
                 }
-                let view = View { client: format!("{library}, {route}"), is_live: false, lines: Vec::new() };
+                let view = ClientView { client: format!("{library}, {route}"), is_live: false, lines: Vec::new() };
                 clients.push((Program::start(command.arg(&url)), view));
             }
         }

@@ -12,7 +12,7 @@ use crate::support::*;
 pub const BODY_BYTES: usize = 256 << 10;
 
 #[derive(Debug)]
-pub struct Site {
+pub struct RelaySite {
     pub relay: Relay,
     pub direct: Proxy,
     pub proxied: Proxy,
@@ -22,12 +22,12 @@ pub struct Site {
     _caddy: DefaultProxy,
 }
 
-impl Site {
+impl RelaySite {
     pub fn start(compression: &'static str) -> Self {
         let (port, directory) = (free_port(), scratch_directory("cursors"));
         let relay = start_relay(compression, port, &directory);
         let caddy = DefaultProxy::caddy(&relay);
-        let (direct, proxied) = (Proxy::narrow(relay.address()), Proxy::narrow(caddy.address()));
+        let (direct, proxied) = (Proxy::with_small_buffer(relay.address()), Proxy::with_small_buffer(caddy.address()));
         Self { relay, direct, proxied, compression, port, directory, _caddy: caddy }
     }
 
@@ -38,21 +38,21 @@ impl Site {
         })
     }
 
-    pub const fn wires(&self) -> [&Proxy; 2] {
+    pub const fn fault_proxies(&self) -> [&Proxy; 2] {
         [&self.direct, &self.proxied]
     }
 
     /// Starts the stopped relay again. No client can reconnect until `events` have been published.
     pub fn restart(&mut self, events: &[String]) {
-        self.proxied.down_during(|| {
+        self.proxied.simulate_outage(|| {
             self.relay = start_relay(self.compression, self.port, &self.directory);
             self.relay.publish(events);
         });
-        self.direct.accept();
+        self.direct.resume_accepting();
     }
 }
 
-impl Drop for Site {
+impl Drop for RelaySite {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.directory);
     }

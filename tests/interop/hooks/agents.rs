@@ -1,6 +1,6 @@
 //! Qwen Code and Gemini CLI: their mapping fixtures, recorded payloads and settings.
 
-use super::mapping::payload;
+use super::mapping::comparable_payload;
 use super::*;
 use crate::support::require;
 
@@ -11,17 +11,17 @@ fn check_fixtures(agent: &'static str, count: usize, corrections: &Value) {
     fixtures["hooks"]["fallback"] = fixtures["fallback"].take();
     let cases = fixtures["hooks"].as_object().unwrap();
     assert_eq!(cases.len(), count);
-    let setup = Setup::new(agent);
+    let setup = HookFixture::new(agent);
     for (name, case) in cases {
         let (mut input, expected) = (case["input"].clone(), corrections.get(name).unwrap_or(&case["expected"]));
         input["session_id"] = name.as_str().into();
-        assert_eq!(setup.start(&input, &["--wait=1ms"]).finish()[0], "");
+        assert_eq!(setup.start_hook(&input, &["--wait=1ms"]).finish()[0], "");
         let Some(event) = setup.events().into_iter().find(|event| event["session"] == *name) else {
             assert_eq!(*expected, Value::Null, "{name}");
             continue;
         };
         assert_eq!((&event["type"], &event["subject"]), (&expected["type"], &expected["subject"]), "{name}");
-        let data = if corrections.get(name).is_some() { event["data"].clone() } else { payload(&event) };
+        let data = if corrections.get(name).is_some() { event["data"].clone() } else { comparable_payload(&event) };
         assert_eq!((&data, &event["agent"]), (&expected["data"], &agent.into()), "{name}");
     }
     setup.assert_schemas();
@@ -47,16 +47,19 @@ fn the_gemini_cli_fixtures_pass_except_where_the_recording_contradicts_them() {
         },
     });
     check_fixtures("gemini-cli", 13, &corrections);
-    let setup = Setup::new("gemini-cli");
-    setup.run(&hook("PreCompress", json!({"trigger": "manual"})), &[]);
-    assert_eq!(setup.types(), ["session.compacted"]);
+    let setup = HookFixture::new("gemini-cli");
+    setup.run_hook(&hook_input("PreCompress", json!({"trigger": "manual"})), &[]);
+    assert_eq!(setup.event_types(), ["session.compacted"]);
 }
 
 /// Replays an agent's recording, and returns the events of each session in turn.
-fn replay(agent: &'static str) -> Vec<Value> {
-    let setup = Setup::new(agent);
+fn replay_recording(agent: &'static str) -> Vec<Value> {
+    let setup = HookFixture::new(agent);
     for line in require::data(&format!("agent-hooks/{agent}-recorded.jsonl")).lines() {
-        assert_eq!(Hook::start(&mut setup.command(&["--wait=1ms", "--capture=redacted"]), line).finish()[0], "");
+        assert_eq!(
+            HookProcess::start(&mut setup.hook_command(&["--wait=1ms", "--capture=redacted"]), line).finish()[0],
+            ""
+        );
     }
     setup.assert_schemas();
     let mut events = setup.events();
@@ -64,18 +67,18 @@ fn replay(agent: &'static str) -> Vec<Value> {
     events
 }
 
-fn types(events: &[Value]) -> String {
+fn event_types(events: &[Value]) -> String {
     events.iter().map(|event| event["type"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 #[ignore = "needs Python and unpublished test data"]
 fn payloads_recorded_from_qwen_code_make_one_run_per_prompt() {
-    let events = replay("qwen-code");
+    let events = replay_recording("qwen-code");
     let (asks, end) = ("run.started attention.requested attention.timeout", "run.finished progress.status");
     let runs = format!("{asks} tool.requested tool.completed {end}");
     let unfinished = "run.started tool.requested progress.status run.cancelled";
-    assert_eq!(types(&events), format!("session.started {runs} {asks} {end} {runs} {unfinished} session.ended"));
+    assert_eq!(event_types(&events), format!("session.started {runs} {asks} {end} {runs} {unfinished} session.ended"));
     // After an approval in the terminal, the call's hooks have no `prompt_id`.
     assert!(events[13..19].iter().all(|event| event["run"].as_str().unwrap().ends_with("#2")));
     assert_eq!((&events[17]["cause"], &events[18]["cause"]), (&events[16]["id"], &events[13]["id"]));
@@ -84,11 +87,11 @@ fn payloads_recorded_from_qwen_code_make_one_run_per_prompt() {
 #[test]
 #[ignore = "needs Python and unpublished test data"]
 fn payloads_recorded_from_gemini_cli_are_linked_without_ids() {
-    let events = replay("gemini-cli");
+    let events = replay_recording("gemini-cli");
     let expected = "session.started run.started tool.requested tool.completed run.finished session.ended \
                     session.started run.started tool.requested attention.requested attention.resolved tool.completed \
                     run.finished run.started tool.requested run.finished session.ended";
-    assert_eq!(types(&events), expected);
+    assert_eq!(event_types(&events), expected);
     for (effect, cause) in [(3, 2), (4, 1), (9, 8), (10, 9), (11, 8), (15, 13)] {
         assert_eq!(events[effect]["cause"], events[cause]["id"]);
     }
@@ -105,14 +108,14 @@ fn qwen_code_and_gemini_cli_reveal_no_content_at_metadata_and_no_secret_at_redac
     let error = json!({"error": {"type": private, "message": private}});
     let details = json!({"title": private, "command": private});
     for (agent, input) in [
-        ("gemini-cli", hook("AfterTool", json!({"tool_name": "t", "tool_response": error}))),
-        ("gemini-cli", hook("AfterAgent", json!({"prompt_response": private}))),
-        ("gemini-cli", hook("Notification", json!({"notification_type": "ToolPermission", "details": details}))),
-        ("qwen-code", hook("TodoCreated", json!({"todo_id": "1", "todo_content": private}))),
-        ("qwen-code", hook("StopFailure", json!({"error": "unknown", "error_details": private}))),
+        ("gemini-cli", hook_input("AfterTool", json!({"tool_name": "t", "tool_response": error}))),
+        ("gemini-cli", hook_input("AfterAgent", json!({"prompt_response": private}))),
+        ("gemini-cli", hook_input("Notification", json!({"notification_type": "ToolPermission", "details": details}))),
+        ("qwen-code", hook_input("TodoCreated", json!({"todo_id": "1", "todo_content": private}))),
+        ("qwen-code", hook_input("StopFailure", json!({"error": "unknown", "error_details": private}))),
     ] {
-        let setup = Setup::new(agent);
-        ["--capture=metadata", "--capture=redacted"].iter().for_each(|level| setup.run(&input, &[level]));
+        let setup = HookFixture::new(agent);
+        ["--capture=metadata", "--capture=redacted"].iter().for_each(|level| setup.run_hook(&input, &[level]));
         let events: Vec<String> = setup.events().iter().map(Value::to_string).collect();
         let (metadata, redacted) = (&events[0], events.last().unwrap());
         assert!(
@@ -124,7 +127,7 @@ fn qwen_code_and_gemini_cli_reveal_no_content_at_metadata_and_no_secret_at_redac
 
 #[test]
 fn install_writes_each_agents_file_with_its_unit_of_time() {
-    let home = Home::new();
+    let home = TempHome::new();
     let install = |agent: &str, wait: &str, file: &str| {
         let mut install = home.aep_relay(&["hook", "install", agent, wait, "--no-check"]);
         assert!(install.output().unwrap().status.success());

@@ -8,20 +8,20 @@ use super::*;
 
 pub(super) const KEPT: &str = "unsent events are kept";
 
-pub(super) fn call(number: usize) -> Value {
-    hook("PreToolUse", json!({"tool_name": "Bash", "tool_use_id": number.to_string()}))
+pub(super) fn tool_call_input(number: usize) -> Value {
+    hook_input("PreToolUse", json!({"tool_name": "Bash", "tool_use_id": number.to_string()}))
 }
 
-pub(super) fn in_session(session: &str, mut input: Value) -> Value {
+pub(super) fn with_session(session: &str, mut input: Value) -> Value {
     input["session_id"] = session.into();
     input
 }
 
 /// Returns a setup whose relay is down, with `count` events in its backlog.
-fn setup_with_backlog(count: usize) -> Setup {
-    let mut setup = Setup::new("codex");
+fn setup_with_backlog(count: usize) -> HookFixture {
+    let mut setup = HookFixture::new("codex");
     setup.relay.kill();
-    (0..count).for_each(|number| setup.start(&call(number), &[]).expect_no_decision(KEPT));
+    (0..count).for_each(|number| setup.start_hook(&tool_call_input(number), &[]).expect_no_decision(KEPT));
     setup
 }
 
@@ -38,13 +38,14 @@ pub(super) fn sequence_numbers(events: &[Value]) -> Vec<u64> {
 #[test]
 fn concurrent_hooks_send_the_backlog_once_and_in_order_also_for_sessions_that_have_ended() {
     let mut setup = setup_with_backlog(0);
-    let start_all = |setup: &Setup| (0..8).map(|number| setup.start(&call(number), &[])).collect::<Vec<_>>();
+    let start_all =
+        |setup: &HookFixture| (0..8).map(|number| setup.start_hook(&tool_call_input(number), &[])).collect::<Vec<_>>();
     start_all(&setup).into_iter().for_each(|hook| hook.expect_no_decision(KEPT));
-    let prompt = hook("UserPromptSubmit", json!({"prompt": format!("the token is {TOKEN}")}));
-    for input in [prompt, hook("SessionEnd", json!({}))] {
-        setup.start(&in_session("ended", input), &["--capture=full"]).expect_no_decision(KEPT);
+    let prompt = hook_input("UserPromptSubmit", json!({"prompt": format!("the token is {TOKEN}")}));
+    for input in [prompt, hook_input("SessionEnd", json!({}))] {
+        setup.start_hook(&with_session("ended", input), &["--capture=full"]).expect_no_decision(KEPT);
     }
-    let path = setup.backlog().unwrap();
+    let path = setup.backlog_path().unwrap();
     let stored = fs::read_to_string(&path).unwrap();
     assert!(stored.contains("the token is ") && !stored.contains(TOKEN), "{stored}");
     assert_eq!(
@@ -52,46 +53,47 @@ fn concurrent_hooks_send_the_backlog_once_and_in_order_also_for_sessions_that_ha
         [0, 0]
     );
 
-    setup.restart(|options| {
+    setup.restart_relay(|options| {
         options.env("AEP_MAX_BATCH", 3);
     });
     let mut live = Sse::subscribe(&setup.relay, &[("filter", r#"{"session":"s"}"#)]);
     start_all(&setup).into_iter().for_each(|hook| assert_eq!(hook.finish(), ["", ""]));
-    setup.run(&hook("Stop", json!({})), &[]);
-    let received: Vec<Value> = (0..=16).map(|_| live.message().json()).collect();
+    setup.run_hook(&hook_input("Stop", json!({})), &[]);
+    let received: Vec<Value> = (0..=16).map(|_| live.next_message().json()).collect();
     assert_eq!(sequence_numbers(&received), Vec::from_iter(0..=16));
-    wait_until("the other session is sent", || setup.backlog().is_none());
+    wait_until("the other session is sent", || setup.backlog_path().is_none());
     let ended: Vec<Value> = setup.events().into_iter().filter(|event| event["session"] == "ended").collect();
-    assert_eq!((sequence_numbers(&ended), setup.backlog()), (vec![0, 1, 2], None));
+    assert_eq!((sequence_numbers(&ended), setup.backlog_path()), (vec![0, 1, 2], None));
 }
 
 #[test]
 fn hooks_that_time_out_on_a_frozen_relay_keep_their_events_and_a_background_process_sends_them() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     setup.relay.signal("STOP");
-    let hooks: Vec<Hook> = (0..4).map(|number| setup.start(&call(number), &["--timeout=2s"])).collect();
+    let hooks: Vec<HookProcess> =
+        (0..4).map(|number| setup.start_hook(&tool_call_input(number), &["--timeout=2s"])).collect();
     hooks.into_iter().for_each(|hook| hook.expect_no_decision(KEPT));
     setup.relay.signal("CONT");
-    wait_until("the backlog is sent", || setup.backlog().is_none());
+    wait_until("the backlog is sent", || setup.backlog_path().is_none());
     assert_eq!(sequence_numbers(&setup.events()), [0, 1, 2, 3]);
 }
 
 #[test]
 #[ignore = "needs Python and test data"]
 fn a_question_from_the_backlog_arrives_expired_and_before_a_new_question() {
-    let mut setup = Setup::new("codex");
+    let mut setup = HookFixture::new("codex");
     setup.relay.kill();
-    setup.start(&permission("unreachable"), &["--wait=1h"]).expect_no_decision("does not answer");
-    setup.start(&permission("in the terminal"), &["--wait=0"]).expect_no_decision(KEPT);
-    setup.start(&hook("PostToolUse", json!({"tool_name": "Bash"})), &[]).expect_no_decision(KEPT);
+    setup.start_hook(&permission_request("unreachable"), &["--wait=1h"]).expect_no_decision("does not answer");
+    setup.start_hook(&permission_request("in the terminal"), &["--wait=0"]).expect_no_decision(KEPT);
+    setup.start_hook(&hook_input("PostToolUse", json!({"tool_name": "Bash"})), &[]).expect_no_decision(KEPT);
 
-    setup.restart(|options| {
+    setup.restart_relay(|options| {
         options.env("AEP_VALIDATE", "strict");
     });
     // A background process may already have sent the backlog.
     let mut live = Sse::subscribe(&setup.relay, &[("from", "all")]);
-    let waiting = setup.start(&permission("new"), &[]);
-    let events: Vec<Value> = (0..6).map(|_| live.message().json()).collect();
+    let waiting = setup.start_hook(&permission_request("new"), &[]);
+    let events: Vec<Value> = (0..6).map(|_| live.next_message().json()).collect();
     assert_eq!(sequence_numbers(&events), [0, 1, 2, 3, 4, 5]);
     for [question, end] in events[..4].as_chunks().0 {
         assert_eq!(question["data"]["expires_at"].as_str().unwrap(), question["time"]);
@@ -108,14 +110,16 @@ fn a_question_from_the_backlog_arrives_expired_and_before_a_new_question() {
 fn a_full_backlog_drops_its_oldest_events_and_reports_how_many() {
     let mut setup = setup_with_backlog(1);
     let data = json!({"padding": "x".repeat(64 << 10)}).to_string();
-    let path = setup.backlog().unwrap();
+    let path = setup.backlog_path().unwrap();
     fs::write(&path, backlog_file((0..128).map(|seq| event("old", seq).data(&data).build()))).unwrap();
-    setup.start(&call(1), &[]).expect_no_decision("the backlog reached 8 MiB; oldest events dropped: 33");
+    setup
+        .start_hook(&tool_call_input(1), &[])
+        .expect_no_decision("the backlog reached 8 MiB; oldest events dropped: 33");
     assert!(fs::metadata(&path).unwrap().len() < 7 << 20);
 
-    setup.restart(|_| {});
-    setup.run(&call(2), &[]);
-    wait_until("the other session is sent", || setup.backlog().is_none());
+    setup.restart_relay(|_| {});
+    setup.run_hook(&tool_call_input(2), &[]);
+    wait_until("the other session is sent", || setup.backlog_path().is_none());
     let (old, own): (Vec<Value>, Vec<Value>) = setup.events().into_iter().partition(|event| event["session"] == "old");
     assert_eq!(sequence_numbers(&old), Vec::from_iter(33..128));
     assert_eq!(own[0]["data"], json!({"error": {"type": "backlog_full"}, "code": "hook-events-lost", "count": 33}));
@@ -135,14 +139,14 @@ fn a_damaged_backlog_is_reported_and_its_intact_events_are_sent() {
     ];
     for (damage, expected, reported) in cases {
         let mut setup = setup_with_backlog(3);
-        let path = setup.backlog().unwrap();
+        let path = setup.backlog_path().unwrap();
         let damaged = damage(&fs::read_to_string(&path).unwrap());
         fs::write(&path, &damaged).unwrap();
-        setup.restart(|_| {});
-        let [_, errors] = setup.start(&call(3), &[]).finish();
+        setup.restart_relay(|_| {});
+        let [_, errors] = setup.start_hook(&tool_call_input(3), &[]).finish();
         assert_eq!(errors.contains(path.to_str().unwrap()), !reported.is_empty(), "{errors}");
         let events = setup.events();
-        assert_eq!((sequence_numbers(&events).as_slice(), setup.backlog()), (expected, None));
+        assert_eq!((sequence_numbers(&events).as_slice(), setup.backlog_path()), (expected, None));
         let reports = events.iter().filter_map(|event| event["data"]["error"]["type"].as_str());
         assert_eq!(reports.collect::<String>(), reported);
         let set_aside = fs::read_to_string(path.with_extension("unreadable")).ok();
@@ -153,40 +157,43 @@ fn a_damaged_backlog_is_reported_and_its_intact_events_are_sent() {
 #[test]
 fn a_wrong_token_keeps_events_and_a_forbidden_event_does_not_block_the_others() {
     let setup = team_setup("codex", "publish = [{ type = 'tool.*' }]");
-    let run = |token: &str, input: Value| Hook::start(setup.command(&[]).env("AEP_TOKEN", token), &input.to_string());
-    for input in [call(0), hook("Stop", json!({})), call(2)] {
+    let run = |token: &str, input: Value| {
+        HookProcess::start(setup.hook_command(&[]).env("AEP_TOKEN", token), &input.to_string())
+    };
+    for input in [tool_call_input(0), hook_input("Stop", json!({})), tool_call_input(2)] {
         run("wrong", input).expect_no_decision(KEPT);
     }
-    run("team-secret", call(3)).expect_no_decision("dropped one run.finished event, because the relay refused it");
-    assert_eq!((sequence_numbers(&setup.events()), setup.backlog()), (vec![0, 2, 3], None));
+    run("team-secret", tool_call_input(3))
+        .expect_no_decision("dropped one run.finished event, because the relay refused it");
+    assert_eq!((sequence_numbers(&setup.events()), setup.backlog_path()), (vec![0, 2, 3], None));
 }
 
 #[test]
 fn events_and_questions_that_cannot_be_stored_are_still_published() {
     let mut setup = setup_with_backlog(1);
-    let path = setup.backlog().unwrap();
+    let path = setup.backlog_path().unwrap();
     fs::remove_file(&path).unwrap();
     fs::create_dir(&path).unwrap();
-    setup.restart(|_| {});
-    setup.start(&call(1), &[]).expect_no_decision("cannot keep events");
+    setup.restart_relay(|_| {});
+    setup.start_hook(&tool_call_input(1), &[]).expect_no_decision("cannot keep events");
     assert_eq!(sequence_numbers(&setup.events()), [1]);
-    let (waiting, question) = setup.ask(&permission("ls"), &[]);
+    let (waiting, question) = setup.ask_question(&permission_request("ls"), &[]);
     setup.answer(&question, &json!({"option": "allow"}));
     assert!(waiting.finish()[0].contains(r#""behavior":"allow""#));
 }
 
 #[test]
 fn a_question_whose_hook_gives_up_behind_the_backlog_arrives_expired() {
-    let setup = Setup::new("codex");
-    let (proxy, stalled) = Proxy::stalling(&setup, "tool.requested");
-    let slow = setup.start(&call(0), &[&proxy.flag]);
+    let setup = HookFixture::new("codex");
+    let (proxy, stalled) = Proxy::start_stalling(&setup, "tool.requested");
+    let slow = setup.start_hook(&tool_call_input(0), &[&proxy.flag]);
     let release = stalled.recv_timeout(DEADLINE).unwrap();
     let mut live = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.*"}"#)]);
-    assert_eq!(setup.start(&permission("ls"), &[&proxy.flag, "--timeout=1s"]).finish()[0], "");
+    assert_eq!(setup.start_hook(&permission_request("ls"), &[&proxy.flag, "--timeout=1s"]).finish()[0], "");
     drop((release, stalled));
     assert_eq!(slow.finish(), ["", ""]);
-    setup.run(&call(1), &[&proxy.flag]);
-    let (question, end) = (live.message().json(), live.message().json());
+    setup.run_hook(&tool_call_input(1), &[&proxy.flag]);
+    let (question, end) = (live.next_message().json(), live.next_message().json());
     assert!(question["data"]["expires_at"].as_str().unwrap() <= question["time"].as_str().unwrap(), "{question}");
     assert_eq!(end["data"]["respond_via"], json!(["oob"]));
 }
@@ -197,23 +204,23 @@ fn a_question_asked_during_an_outage_arrives_without_a_later_hook() {
         [("--wait=1h", "attention.requested attention.resolved"), ("--wait=0", "attention.requested")]
     {
         let mut setup = setup_with_backlog(0);
-        setup.start(&permission("ls"), &[wait]).expect_no_decision(KEPT);
-        setup.restart(|_| {});
-        wait_until("the backlog is sent", || setup.backlog().is_none());
-        assert_eq!(setup.types().join(" "), expected);
+        setup.start_hook(&permission_request("ls"), &[wait]).expect_no_decision(KEPT);
+        setup.restart_relay(|_| {});
+        wait_until("the backlog is sent", || setup.backlog_path().is_none());
+        assert_eq!(setup.event_types().join(" "), expected);
         assert_eq!(setup.events().last().unwrap()["data"]["respond_via"], json!(["oob"]));
     }
 }
 
 #[test]
 fn a_hook_that_hangs_delays_neither_the_events_nor_the_questions_of_another_session() {
-    let setup = Setup::new("codex");
-    let (proxy, stalled) = Proxy::stalling(&setup, r#""session":"slow""#);
-    let slow = setup.start(&in_session("slow", call(0)), &[&proxy.flag, "--timeout=10m"]);
+    let setup = HookFixture::new("codex");
+    let (proxy, stalled) = Proxy::start_stalling(&setup, r#""session":"slow""#);
+    let slow = setup.start_hook(&with_session("slow", tool_call_input(0)), &[&proxy.flag, "--timeout=10m"]);
     let release = stalled.recv_timeout(DEADLINE).unwrap();
 
-    setup.run(&call(0), &[&proxy.flag]);
-    let (waiting, question) = setup.ask(&permission("ls"), &[&proxy.flag]);
+    setup.run_hook(&tool_call_input(0), &[&proxy.flag]);
+    let (waiting, question) = setup.ask_question(&permission_request("ls"), &[&proxy.flag]);
     setup.answer(&question, &json!({"option": "allow"}));
     assert_eq!(waiting.output()["decision"]["behavior"], "allow");
     assert!(setup.events().iter().all(|event| event["session"] == "s"));
@@ -228,17 +235,17 @@ fn a_hook_that_hangs_delays_neither_the_events_nor_the_questions_of_another_sess
 #[test]
 #[ignore = "slow"]
 fn a_confirmed_question_stays_open_while_a_later_event_of_its_session_hangs() {
-    let setup = Setup::new("codex");
-    let (proxy, stalled) = Proxy::stalling(&setup, "tool.requested");
+    let setup = HookFixture::new("codex");
+    let (proxy, stalled) = Proxy::start_stalling(&setup, "tool.requested");
     let mut questions = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.requested"}"#)]);
 
     // The hook is stopped, as on a busy machine, from before the confirmation until the later event hangs.
     setup.relay.signal("STOP");
-    let waiting = setup.start(&permission("ls"), &[&proxy.flag, "--timeout=15s"]);
+    let waiting = setup.start_hook(&permission_request("ls"), &[&proxy.flag, "--timeout=15s"]);
     stop_with_queued_question(&setup, &waiting);
     setup.relay.signal("CONT");
-    let question = questions.message().json();
-    let later = setup.start(&call(0), &[&proxy.flag, "--timeout=10m"]);
+    let question = questions.next_message().json();
+    let later = setup.start_hook(&tool_call_input(0), &[&proxy.flag, "--timeout=10m"]);
     let release = stalled.recv_timeout(DEADLINE).unwrap();
     program::signal(waiting.0.id(), "CONT");
 
@@ -251,7 +258,7 @@ fn a_confirmed_question_stays_open_while_a_later_event_of_its_session_hangs() {
 }
 
 /// Stops a hook once it has queued its question, at a moment when it does not hold the session's state file.
-fn stop_with_queued_question(setup: &Setup, hook: &Hook) {
+fn stop_with_queued_question(setup: &HookFixture, hook: &HookProcess) {
     let state_file = || {
         let files = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).ok()?;
         let has_question = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|state| state.contains("Queued"));
@@ -260,5 +267,5 @@ fn stop_with_queued_question(setup: &Setup, hook: &Hook) {
     wait_until("the question is queued", || state_file().is_some());
     let state = fs::File::open(state_file().unwrap()).unwrap();
     state.lock().unwrap();
-    program::stop(hook.0.id());
+    program::pause_process(hook.0.id());
 }

@@ -7,7 +7,7 @@ use super::*;
 const URL: &str = "--url=unix:/nonexistent/relay.sock";
 
 #[track_caller]
-fn edit(home: &Home, arguments: &[&str]) -> String {
+fn run_hook_subcommand(home: &TempHome, arguments: &[&str]) -> String {
     let output = home.aep_relay(&[&["hook"], arguments].concat()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -21,7 +21,7 @@ fn installing_keeps_other_settings_and_can_be_repeated_and_undone() {
         "{\r\n\t\"z\": 1.50,\r\n\t\"a\": \"\\u00e9\"\r\n}".to_owned(),
         format!(" {{\"hooks\": {{\"PreToolUse\": [{own}], \"Other\": []}}, \"model\": \"m\"}}\n"),
     ] {
-        let home = Home::new();
+        let home = TempHome::new();
         let (link, path) = (home.0.join(".claude/settings.json"), home.0.join("dotfile.json"));
         fs::create_dir(home.0.join(".claude")).unwrap();
         fs::write(&path, &original).unwrap();
@@ -29,10 +29,10 @@ fn installing_keeps_other_settings_and_can_be_repeated_and_undone() {
         symlink(&path, &link).unwrap();
         let read = || fs::read_to_string(&path).unwrap();
 
-        edit(&home, &["install", "claude-code", URL]);
+        run_hook_subcommand(&home, &["install", "claude-code", URL]);
         let installed = read();
-        assert!(edit(&home, &["install", "claude-code", URL]).contains("were already"));
-        edit(&home, &["install", "claude-code", URL, "--wait=20m", "--keep-pii"]);
+        assert!(run_hook_subcommand(&home, &["install", "claude-code", URL]).contains("were already"));
+        run_hook_subcommand(&home, &["install", "claude-code", URL, "--wait=20m", "--keep-pii"]);
         let settings: Value = serde_json::from_str(&read()).unwrap();
         let [group] = settings["hooks"]["PermissionRequest"].as_array().unwrap().as_slice() else {
             panic!("{settings}")
@@ -42,18 +42,18 @@ fn installing_keeps_other_settings_and_can_be_repeated_and_undone() {
             "{group}"
         );
         assert!(group["hooks"][0]["timeout"].as_u64() > Some(1200), "{group}");
-        edit(&home, &["install", "claude-code", URL]);
+        run_hook_subcommand(&home, &["install", "claude-code", URL]);
         assert_eq!(read(), installed);
 
-        edit(&home, &["uninstall", "claude-code"]);
+        run_hook_subcommand(&home, &["uninstall", "claude-code"]);
         assert_eq!(read(), original);
         assert!(link.is_symlink() && fs::metadata(&path).unwrap().permissions().mode() & 0o777 == 0o640);
     }
 }
 
 #[test]
-fn only_a_plain_call_of_the_hook_is_ours_and_a_wrapped_one_is_not_repeated() {
-    let home = Home::new();
+fn install_manages_only_plain_hook_calls_and_does_not_duplicate_wrapped_ones() {
+    let home = TempHome::new();
     let path = home.0.join("settings.json");
     let ours = [
         "/old/aep-relay hook codex",
@@ -84,28 +84,28 @@ fn only_a_plain_call_of_the_hook_is_ours_and_a_wrapped_one_is_not_repeated() {
     for command in [&ours[..], &wrappers, &unrelated].concat() {
         let original = json!({"hooks": {"Stop": [{"hooks": [{"type": "command", "command": command}]}]}}).to_string();
         fs::write(&path, &original).unwrap();
-        let printed = edit(&home, &["install", "codex", URL, "--no-check", "--settings=settings.json"]);
+        let printed = run_hook_subcommand(&home, &["install", "codex", URL, "--no-check", "--settings=settings.json"]);
         let settings: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         let groups = settings["hooks"]["Stop"].as_array().unwrap();
         assert_eq!(groups.len(), if unrelated.contains(&command) { 2 } else { 1 }, "{command}");
         assert_eq!(printed.contains("run aep-relay for Stop"), wrappers.contains(&command), "{command}");
-        edit(&home, &["uninstall", "codex", "--settings=settings.json"]);
+        run_hook_subcommand(&home, &["uninstall", "codex", "--settings=settings.json"]);
         assert_eq!(fs::read_to_string(&path).unwrap(), if ours.contains(&command) { "{}" } else { &original });
     }
 }
 
 #[test]
 fn comments_between_any_two_tokens_survive_installing_and_uninstalling() {
-    let home = Home::new();
+    let home = TempHome::new();
     let path = home.0.join("settings.json");
     let change = |verb: &[&str]| {
-        edit(&home, &[verb, &["qwen-code", "--settings=settings.json"]].concat());
+        run_hook_subcommand(&home, &[verb, &["qwen-code", "--settings=settings.json"]].concat());
         fs::read_to_string(&path).unwrap()
     };
     let install = || change(&["install", "--no-check", URL]);
     let options =
         jsonc_parser::ParseOptions { allow_trailing_commas: false, allow_missing_commas: false, ..<_>::default() };
-    let parse = |text: &str| format!("{:?}", jsonc_parser::parse_to_value(text, &options).unwrap().map(members));
+    let parse = |text: &str| format!("{:?}", jsonc_parser::parse_to_value(text, &options).unwrap().map(to_json_value));
     let comments = |text: &str| text.split("note").skip(1).map(|rest| rest[..4].to_owned()).collect::<Vec<_>>();
     let own = r#"{ "url" : "http://x/*y*/" , "hooks" : { "Stop" : [ { "hooks" : [ { "command" : "lint" } ] } ] } }"#;
     for plain in ["{ }", own] {
@@ -133,20 +133,20 @@ fn comments_between_any_two_tokens_survive_installing_and_uninstalling() {
 }
 
 /// Converts a parsed settings file to a value that can be compared.
-fn members(value: jsonc_parser::JsonValue<'_>) -> Value {
+fn to_json_value(value: jsonc_parser::JsonValue<'_>) -> Value {
     match value {
         jsonc_parser::JsonValue::Object(object) => {
-            object.into_iter().map(|(name, value)| (name, members(value))).collect()
+            object.into_iter().map(|(name, value)| (name, to_json_value(value))).collect()
         }
-        jsonc_parser::JsonValue::Array(array) => array.into_iter().map(members).collect(),
+        jsonc_parser::JsonValue::Array(array) => array.into_iter().map(to_json_value).collect(),
         scalar => format!("{scalar:?}").into(),
     }
 }
 
 #[test]
 fn a_settings_file_that_is_not_understood_is_left_alone() {
-    let home = Home::new();
-    assert!(edit(&home, &["uninstall", "codex"]).contains("no aep-relay hooks"));
+    let home = TempHome::new();
+    assert!(run_hook_subcommand(&home, &["uninstall", "codex"]).contains("no aep-relay hooks"));
     for text in ["{ // comment\n}", "[]", r#"{"hooks":[]}"#, r#"{"hooks":{"Stop":{}}}"#] {
         fs::write(home.0.join("hooks.json"), text).unwrap();
         let output = home.aep_relay(&["hook", "install", "codex", URL, "--settings=hooks.json"]).output().unwrap();
@@ -158,7 +158,7 @@ fn a_settings_file_that_is_not_understood_is_left_alone() {
 
 #[test]
 fn the_installed_command_publishes_with_a_token_that_stays_in_its_own_file() {
-    let Setup { home, relay, .. } = &Setup::new("codex");
+    let HookFixture { home, relay, .. } = &HookFixture::new("codex");
     let port = relay.address().port().to_string();
     let mut install = home.aep_relay(&["hook", "install", "codex", "--port", &port, PATIENT]);
     let output = install.env("AEP_TOKEN", TOKEN).output().unwrap();
@@ -172,6 +172,6 @@ fn the_installed_command_publishes_with_a_token_that_stays_in_its_own_file() {
     let line = settings["hooks"]["Stop"][0]["hooks"][0]["command"].as_str().unwrap();
     let mut shell = home.command("/bin/sh");
     shell.args(["-c", line]).current_dir("/");
-    assert_eq!(Hook::start(&mut shell, &hook("Stop", json!({})).to_string()).finish(), ["", ""]);
+    assert_eq!(HookProcess::start(&mut shell, &hook_input("Stop", json!({})).to_string()).finish(), ["", ""]);
     assert_eq!(Sse::replay(relay, &[("from", "all")])[0].json()["type"], "run.finished");
 }

@@ -5,7 +5,7 @@ use crate::support::require;
 
 /// Returns an event's payload without the member that depends on the time, and without what the fixtures lack:
 /// the command's position and the choices' descriptions.
-pub(super) fn payload(event: &Value) -> Value {
+pub(super) fn comparable_payload(event: &Value) -> Value {
     let mut data = event["data"].clone();
     assert_eq!(data.as_object_mut().unwrap().remove("expires_at").is_some(), event["type"] == "attention.requested");
     data.as_object_mut().unwrap().remove("command_range");
@@ -22,17 +22,17 @@ fn the_codex_fixtures_pass() {
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     let cases: Vec<&Value> = fixtures["hooks"].as_object().unwrap().values().chain([&fixtures["fallback"]]).collect();
     assert_eq!(cases.len(), 11);
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     for case in cases {
         let (input, expected, before) = (&case["input"], &case["expected"], setup.events().len());
-        assert_eq!(setup.start(input, &["--wait=1ms"]).finish()[0], "");
+        assert_eq!(setup.start_hook(input, &["--wait=1ms"]).finish()[0], "");
         let events = setup.events().split_off(before);
         let Some(event) = events.first() else {
             assert_eq!(*expected, Value::Null);
             continue;
         };
         assert_eq!((&event["type"], &event["subject"]), (&expected["type"], &expected["subject"]));
-        assert_eq!(payload(event), expected["data"]);
+        assert_eq!(comparable_payload(event), expected["data"]);
         assert_eq!((&event["session"], &event["agent"]), (&input["session_id"], &"codex".into()));
         assert!(input["turn_id"].is_null() || event["run"] == input["turn_id"], "{event}");
         assert_eq!(event["capture"], if event["type"] == "attention.requested" { "redacted" } else { "metadata" });
@@ -46,18 +46,20 @@ fn the_claude_code_fixtures_pass() {
     let fixtures = require::data("agent-hooks/claude-code.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     let (questions, elicitation) = (&fixtures["ask_user_question"], &fixtures["elicitation"]);
-    let asks = hook("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": questions["input"]}));
+    let asks =
+        hook_input("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": questions["input"]}));
     // The order of a schema's properties is the order of the form, and `Value` would sort them.
     let text = require::data("agent-hooks/claude-code.json");
     let members = &text[text.rfind("\"message\"").unwrap()..text.rfind("\"expected_data\"").unwrap()];
     let elicits =
         format!(r#"{{"hook_event_name":"Elicitation","session_id":"s",{}"#, members.trim_end().trim_end_matches(','));
-    let setup = Setup::new("claude-code");
+    let setup = HookFixture::new("claude-code");
     for (case, input) in [(questions, asks.to_string()), (elicitation, elicits)] {
         for (flags, expected) in [(&[][..], "expected_data"), (&["--capture=metadata"], "expected_data_metadata")] {
             let before = setup.events().len();
-            Hook::start(setup.command(flags).arg("--wait=1ms"), &input).expect_no_decision("no answer arrived");
-            assert_eq!(payload(&setup.events()[before]), case[expected]);
+            HookProcess::start(setup.hook_command(flags).arg("--wait=1ms"), &input)
+                .expect_no_decision("no answer arrived");
+            assert_eq!(comparable_payload(&setup.events()[before]), case[expected]);
         }
     }
     setup.assert_schemas();
@@ -67,9 +69,12 @@ fn the_claude_code_fixtures_pass() {
 #[ignore = "needs Python and unpublished test data"]
 fn payloads_recorded_from_codex_become_linked_events() {
     let recorded = require::data("agent-hooks/codex-recorded.jsonl");
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     for line in recorded.lines() {
-        assert_eq!(Hook::start(&mut setup.command(&["--wait=1ms", "--capture=full"]), line).finish()[0], "");
+        assert_eq!(
+            HookProcess::start(&mut setup.hook_command(&["--wait=1ms", "--capture=full"]), line).finish()[0],
+            ""
+        );
     }
     let mut events = setup.events();
     events.sort_by_key(|event| (event["session"].to_string(), event["seq"].as_u64()));
@@ -91,32 +96,35 @@ fn claude_code_hooks_reveal_content_only_as_the_capture_level_allows() {
     let tool = |name: &str, mut members: Value| {
         (members["tool_name"], members["tool_use_id"]) = ("Bash".into(), "toolu_1".into());
         members["tool_input"] = json!({"command": private, "env": {"API_KEY": "hunter2"}});
-        hook(name, members)
+        hook_input(name, members)
     };
-    let prompt = hook("UserPromptSubmit", json!({"prompt": private, "a_future_field": [private]}));
+    let prompt = hook_input("UserPromptSubmit", json!({"prompt": private, "a_future_field": [private]}));
     let inputs = [
-        (hook("SessionStart", json!({"source": "startup", "cwd": private, "model": "m"})), "session.started"),
+        (hook_input("SessionStart", json!({"source": "startup", "cwd": private, "model": "m"})), "session.started"),
         (prompt.clone(), "run.started"),
         (tool("PreToolUse", json!({})), "tool.requested"),
         (tool("PostToolUse", json!({"tool_response": [{"text": private}], "duration_ms": 12})), "tool.completed"),
         (tool("PostToolUseFailure", json!({"error": private})), "tool.failed"),
         (tool("PermissionDenied", json!({"reason": private})), "tool.denied"),
-        (hook("TaskCreated", json!({"task_id": "1", "task_subject": private})), "progress.task.planned"),
-        (hook("TaskCompleted", json!({"task_id": "1", "task_subject": private})), "progress.task.completed"),
-        (hook("StopFailure", json!({"error": "rate_limit", "error_details": private})), "run.failed"),
-        (hook("Notification", json!({"notification_type": "idle_prompt", "message": private})), "progress.status"),
-        (hook("CwdChanged", json!({"new_cwd": private})), "x.claude-code.session.cwd_changed"),
+        (hook_input("TaskCreated", json!({"task_id": "1", "task_subject": private})), "progress.task.planned"),
+        (hook_input("TaskCompleted", json!({"task_id": "1", "task_subject": private})), "progress.task.completed"),
+        (hook_input("StopFailure", json!({"error": "rate_limit", "error_details": private})), "run.failed"),
+        (
+            hook_input("Notification", json!({"notification_type": "idle_prompt", "message": private})),
+            "progress.status",
+        ),
+        (hook_input("CwdChanged", json!({"new_cwd": private})), "x.claude-code.session.cwd_changed"),
         (prompt.clone(), "run.started"),
         (prompt.clone(), "run.cancelled run.started"),
-        (hook("Stop", json!({"last_assistant_message": private})), "run.finished"),
-        (hook("SessionEnd", json!({"reason": "clear"})), "session.ended"),
+        (hook_input("Stop", json!({"last_assistant_message": private})), "run.finished"),
+        (hook_input("SessionEnd", json!({"reason": "clear"})), "session.ended"),
     ];
     for (flags, shown) in
         [(&[][..], [false, false]), (&["--capture=redacted"], [true, false]), (&["--capture=full"], [true, true])]
     {
-        let setup = Setup::new("claude-code");
-        inputs.iter().for_each(|(input, _)| setup.run(input, flags));
-        assert_eq!(setup.types().join(" "), inputs.each_ref().map(|(_, types)| *types).join(" "));
+        let setup = HookFixture::new("claude-code");
+        inputs.iter().for_each(|(input, _)| setup.run_hook(input, flags));
+        assert_eq!(setup.event_types().join(" "), inputs.each_ref().map(|(_, types)| *types).join(" "));
         let events = setup.events();
         assert!(events[1]["run"].is_string() && events[1]["run"] == events[8]["run"] && events[9]["run"].is_null());
         let all = Value::from(events).to_string();
@@ -129,11 +137,11 @@ fn claude_code_hooks_reveal_content_only_as_the_capture_level_allows() {
 
 #[test]
 fn configured_secrets_and_the_home_directory_are_masked() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let prompt = format!("use opensesame, {TOKEN} and {}/notes for ada@example.org", setup.home.0.display());
-    let input = hook("UserPromptSubmit", json!({ "prompt": prompt })).to_string();
-    let mut command = setup.command(&["--capture=redacted", "--secret-env=DEPLOY", "--keep-pii"]);
-    assert_eq!(Hook::start(command.env("DEPLOY", "opensesame"), &input).finish(), ["", ""]);
+    let input = hook_input("UserPromptSubmit", json!({ "prompt": prompt })).to_string();
+    let mut command = setup.hook_command(&["--capture=redacted", "--secret-env=DEPLOY", "--keep-pii"]);
+    assert_eq!(HookProcess::start(command.env("DEPLOY", "opensesame"), &input).finish(), ["", ""]);
     let expected = "use [REDACTED:secret], [REDACTED:secret] and ~/notes for ada@example.org";
     assert_eq!(setup.events()[0]["data"]["prompt"], expected);
 }
@@ -141,15 +149,15 @@ fn configured_secrets_and_the_home_directory_are_masked() {
 #[test]
 #[ignore = "needs Python and test data"]
 fn oversized_output_is_truncated_and_marked_but_keeps_its_digest() {
-    let setup = Setup::new("claude-code");
+    let setup = HookFixture::new("claude-code");
     for response in [json!({"stdout": "é".repeat(1 << 20), "stderr": "kept"}), json!(vec!["line"; 50_000])] {
-        let input = hook("PostToolUse", json!({"tool_name": "Bash", "tool_response": response}));
-        setup.run(&input, &["--capture=full"]);
-        setup.run(&input, &[]);
+        let input = hook_input("PostToolUse", json!({"tool_name": "Bash", "tool_response": response}));
+        setup.run_hook(&input, &["--capture=full"]);
+        setup.run_hook(&input, &[]);
     }
     // Claude Code can cut output within a surrogate pair.
     let cut = r#"{"hook_event_name":"PostToolUse","session_id":"s","tool_name":"Bash","tool_response":"a\ud83d"}"#;
-    assert_eq!(Hook::start(&mut setup.command(&["--capture=full"]), cut).finish(), ["", ""]);
+    assert_eq!(HookProcess::start(&mut setup.hook_command(&["--capture=full"]), cut).finish(), ["", ""]);
     let events = setup.events();
     for [full, metadata] in events.as_chunks().0 {
         assert!(full.to_string().len() < 64 << 10 && full["data"]["truncated"] == true);

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixListener;
 use std::thread;
 use std::time::Duration;
 
-use super::simulated::{AgentInput, SimulatedAgent};
+use super::simulated_agent::{AgentInput, SimulatedAgent};
 use super::*;
 use crate::agents::PRESENCE;
 
@@ -17,25 +17,25 @@ const AWAY: &str = "--wait-while-away --wait-unattended=1h";
 fn a_question_waits_from_the_idle_threshold_until_the_user_returns() {
     // The second variant reads the processes from `ps`, as on macOS.
     for variables in ["", "TEST_AEP_FALLBACKS=1"] {
-        let setup = Setup::new("qwen-code");
+        let setup = HookFixture::new("qwen-code");
         let mut agent = SimulatedAgent::start(&setup, "qwen", &AgentInput::Terminal, variables);
         agent.set_idle(5);
-        agent.start_hook(&permission("desk"), AWAY).expect_no_decision("the user is at the terminal");
+        agent.start_hook(&permission_request("desk"), AWAY).expect_no_decision("the user is at the terminal");
         agent.set_idle(31);
         let patient = format!("{AWAY} --away-after=5m");
-        agent.start_hook(&permission("reading"), &patient).expect_no_decision("the user is at the terminal");
-        let waiting = agent.start_hook(&permission("away"), AWAY);
+        agent.start_hook(&permission_request("reading"), &patient).expect_no_decision("the user is at the terminal");
+        let waiting = agent.start_hook(&permission_request("away"), AWAY);
         wait_until("the question is published", || setup.events().len() == 3);
         agent.set_idle(0);
         waiting.expect_no_decision("the user has returned");
         let events = setup.events();
         let channels: Vec<&Value> = events.iter().map(|event| &event["data"]["respond_via"][0]).collect();
         assert_eq!(json!(channels), json!(["oob", "oob", "control", null, "oob"]));
-        assert_eq!(setup.types()[3..], [PRESENCE, "attention.timeout"]);
+        assert_eq!(setup.event_types()[3..], [PRESENCE, "attention.timeout"]);
         assert_eq!(events[4]["data"]["terminal_reason"], "The user has returned to the terminal.");
         // A command that reaches a closing connection gets no response.
-        wait_until("the hook's connection has closed", || setup.relay.count("connections") == 0);
-        assert_ne!(setup.respond(&events[2], &json!({"option": "allow"}))["type"], "control.accepted");
+        wait_until("the hook's connection has closed", || setup.relay.health_count("connections") == 0);
+        assert_ne!(setup.try_answer(&events[2], &json!({"option": "allow"}))["type"], "control.accepted");
         setup.assert_schemas();
     }
 }
@@ -43,10 +43,10 @@ fn a_question_waits_from_the_idle_threshold_until_the_user_returns() {
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn a_question_of_claude_code_waits_from_the_start_until_the_next_key() {
-    let setup = Setup::new("claude-code");
+    let setup = HookFixture::new("claude-code");
     let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, "");
     agent.press_key();
-    let waiting = agent.start_hook(&permission("page"), AWAY);
+    let waiting = agent.start_hook(&permission_request("page"), AWAY);
     wait_until("the question is published", || setup.events().len() == 1);
     setup.answer(&setup.events()[0], &json!({"option": "allow"}));
     assert!(waiting.finish().contains(r#""behavior":"allow""#));
@@ -54,8 +54,8 @@ fn a_question_of_claude_code_waits_from_the_start_until_the_next_key() {
     // Linux records one key in 8 seconds. At least one round lies within such a period.
     for round in 1..=2 {
         agent.press_key();
-        let waiting = agent.start_hook(&permission("desk"), AWAY);
-        let questions = || setup.types().iter().filter(|kind| *kind == "attention.requested").count();
+        let waiting = agent.start_hook(&permission_request("desk"), AWAY);
+        let questions = || setup.event_types().iter().filter(|kind| *kind == "attention.requested").count();
         wait_until("the question is published", || questions() == round + 1);
         agent.press_key();
         waiting.expect_no_decision("the user has returned");
@@ -65,14 +65,14 @@ fn a_question_of_claude_code_waits_from_the_start_until_the_next_key() {
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn with_interactive_only_a_scripted_run_does_not_wait_but_a_terminal_does() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let flags = format!("{AWAY} --interactive-only");
     let mut scripted = SimulatedAgent::start(&setup, "codex", &AgentInput::TerminalWith("exec"), "");
     scripted.set_idle(600);
-    scripted.start_hook(&permission("ls"), &flags).expect_no_decision("a scripted run does not wait");
+    scripted.start_hook(&permission_request("ls"), &flags).expect_no_decision("a scripted run does not wait");
     let mut interactive = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     interactive.set_idle(600);
-    let waiting = interactive.start_hook(&permission("ls"), &flags);
+    let waiting = interactive.start_hook(&permission_request("ls"), &flags);
     wait_until("the question is published", || setup.events().len() == 2);
     setup.answer(&setup.events()[1], &json!({"option": "allow"}));
     assert!(waiting.finish().contains(r#""behavior":"allow""#));
@@ -81,19 +81,19 @@ fn with_interactive_only_a_scripted_run_does_not_wait_but_a_terminal_does() {
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let terminal = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     terminal.set_idle(600);
     let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
-    let socket = system_scratch("codex.sock");
+    let socket = system_scratch_path("codex.sock");
     let silent = UnixListener::bind(&socket).unwrap();
     let directory = setup.home.0.join(".codex/app-server-control");
     fs::create_dir_all(&directory).unwrap();
     symlink(&socket, directory.join("app-server-control.sock")).unwrap();
-    let mut call = permission("ls");
+    let mut call = permission_request("ls");
     call["hook_event_name"] = "PreToolUse".into();
-    daemon.run(&call);
-    let waiting = daemon.start_hook(&permission("ls"), &format!("{AWAY} --timeout=6s"));
+    daemon.run_hook(&call);
+    let waiting = daemon.start_hook(&permission_request("ls"), &format!("{AWAY} --timeout=6s"));
     wait_until("the question is published", || setup.events().len() == 2);
     assert_eq!(setup.events()[1]["data"]["respond_via"], json!(["control"]));
     setup.answer(&setup.events()[1], &json!({"option": "allow"}));
@@ -106,11 +106,11 @@ fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn the_user_of_the_daemon_of_codex_can_return_in_a_new_terminal() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let first = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
     first.set_idle(600);
-    let waiting = daemon.start_hook(&permission("ls"), AWAY);
+    let waiting = daemon.start_hook(&permission_request("ls"), AWAY);
     wait_until("the question is published", || setup.events().len() == 1);
     let _resumed = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     waiting.expect_no_decision("the user has returned");
@@ -119,10 +119,10 @@ fn the_user_of_the_daemon_of_codex_can_return_in_a_new_terminal() {
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let arguments = AgentInput::TerminalWith("'fix the exec call'");
     let mut agent = SimulatedAgent::start(&setup, "codex", &arguments, "TEST_AEP_FALLBACKS=1");
-    let (path, mut input) = (setup.home.0.join("transcript"), permission("ls"));
+    let (path, mut input) = (setup.home.0.join("transcript"), permission_request("ls"));
     fs::write(&path, json!({"type": "session_meta", "payload": {"originator": "codex-tui"}}).to_string()).unwrap();
     input["transcript_path"] = json!(path);
     agent.set_idle(0);
@@ -132,54 +132,54 @@ fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn a_question_does_not_wait_if_the_return_of_the_user_could_not_be_seen() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     for (program, input) in [("codex", AgentInput::Elsewhere), ("unknown", AgentInput::Terminal)] {
         let mut agent = SimulatedAgent::start(&setup, program, &input, "");
         agent.set_idle(600);
-        agent.start_hook(&permission("ls"), AWAY).expect_no_decision("has no terminal");
+        agent.start_hook(&permission_request("ls"), AWAY).expect_no_decision("has no terminal");
     }
 }
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn a_question_of_an_absent_user_does_not_wait_if_no_answer_can_arrive() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     agent.set_idle(600);
-    agent.start_hook(&permission("ls"), "--wait-while-away").expect_no_decision("no watch page or notifier");
+    agent.start_hook(&permission_request("ls"), "--wait-while-away").expect_no_decision("no watch page or notifier");
     let closed = format!("{AWAY} --url=http://{}", free_address());
-    agent.start_hook(&permission("ls"), &closed).expect_no_decision("does not answer");
+    agent.start_hook(&permission_request("ls"), &closed).expect_no_decision("does not answer");
 }
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     agent.set_idle(600);
-    let waiting = agent.start_hook(&permission("ls"), &format!("{AWAY} --timeout=5s"));
-    wait_until("the relay has confirmed the question", || setup.events().len() == 1 && setup.backlog().is_none());
+    let waiting = agent.start_hook(&permission_request("ls"), &format!("{AWAY} --timeout=5s"));
+    wait_until("the relay has confirmed the question", || setup.events().len() == 1 && setup.backlog_path().is_none());
     setup.relay.signal("STOP");
     agent.set_idle(0);
     waiting.expect_no_decision("the user has returned");
     setup.relay.signal("CONT");
     let expected = ["attention.requested", PRESENCE, "attention.timeout"];
-    wait_until("the end of the question is sent", || setup.types() == expected);
+    wait_until("the end of the question is sent", || setup.event_types() == expected);
 }
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn a_question_of_an_absent_user_survives_a_long_outage_of_the_relay() {
-    let mut setup = Setup::new("codex");
+    let mut setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     agent.set_idle(600);
-    let waiting = agent.start_hook(&permission("ls"), &format!("{AWAY} --timeout=5s"));
-    wait_until("the relay has confirmed the question", || setup.events().len() == 1 && setup.backlog().is_none());
+    let waiting = agent.start_hook(&permission_request("ls"), &format!("{AWAY} --timeout=5s"));
+    wait_until("the relay has confirmed the question", || setup.events().len() == 1 && setup.backlog_path().is_none());
     let question = setup.events().remove(0);
     setup.relay.kill();
     // Without `--wait-while-away`, the question would end after 5 seconds.
     thread::sleep(Duration::from_secs(6));
-    setup.restart(|_| {});
+    setup.restart_relay(|_| {});
     wait_until("the question is published again", || setup.events() == [question.clone()]);
     setup.answer(&question, &json!({"option": "allow"}));
     assert!(waiting.finish().contains(r#""behavior":"allow""#));
@@ -187,7 +187,7 @@ fn a_question_of_an_absent_user_survives_a_long_outage_of_the_relay() {
 
 #[test]
 fn install_gives_the_hook_as_much_time_as_its_agent_allows() {
-    let home = Home::new();
+    let home = TempHome::new();
     for (agent, file, timeout) in [
         ("codex", ".codex/hooks.json", 86_406),
         ("claude-code", ".claude/settings.json", 86_406),
@@ -215,7 +215,7 @@ fn the_latest_turn_context_decides_whether_a_person_reviews_a_request() {
     let (automatic, user) = (context("auto_review", json!("on-request")), context("user", json!("on-request")));
     let output = |bytes: usize| format!("{}\n", json!({"type": "response_item", "payload": "x".repeat(bytes)}));
     let nested = format!("{{\"type\":\"event_msg\",\"payload\":{}}}\n", automatic.trim());
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let path = setup.home.0.join("transcript");
     for (transcript, asks) in [
         (format!("{user}{automatic}{}", output(3 << 20)), false),
@@ -225,9 +225,9 @@ fn the_latest_turn_context_decides_whether_a_person_reviews_a_request() {
         (format!("{automatic}{}", "\n".repeat(32 << 20)), true),
     ] {
         fs::write(&path, &transcript).unwrap();
-        let mut input = permission("ls");
+        let mut input = permission_request("ls");
         input["transcript_path"] = json!(path);
-        assert_eq!(setup.start(&input, &["--wait=0s"]).finish()[0], "");
-        assert_eq!(setup.types().last().unwrap() == "attention.requested", asks, "{transcript:.200}");
+        assert_eq!(setup.start_hook(&input, &["--wait=0s"]).finish()[0], "");
+        assert_eq!(setup.event_types().last().unwrap() == "attention.requested", asks, "{transcript:.200}");
     }
 }

@@ -4,8 +4,8 @@ use super::*;
 
 #[test]
 #[ignore = "needs Python and test data"]
-fn only_an_explicit_allow_allows() {
-    let setup = Setup::new("codex");
+fn only_an_explicit_allow_answer_grants_permission() {
+    let setup = HookFixture::new("codex");
     let denied = json!({"behavior": "deny", "message": "The user denied this request."});
     for (answer, decision, recorded) in [
         (json!({"option": "allow"}), json!({"behavior": "allow"}), json!({"option": "allow"})),
@@ -17,12 +17,12 @@ fn only_an_explicit_allow_allows() {
             json!({"option": "deny", "text": "yes, with token=[REDACTED:secret]"}),
         ),
     ] {
-        let (hook, question) = setup.ask(&permission("ls"), &[]);
+        let (hook, question) = setup.ask_question(&permission_request("ls"), &[]);
         for invalid in [json!({}), json!({"option": "always"}), json!({"option": true})] {
-            assert_eq!(setup.respond(&question, &invalid)["data"]["reason"], "invalid");
+            assert_eq!(setup.try_answer(&question, &invalid)["data"]["reason"], "invalid");
         }
         let other = json!({"session": "s", "id": "another question"});
-        assert_eq!(setup.respond(&other, &json!({"option": "allow"}))["type"], "control.rejected");
+        assert_eq!(setup.try_answer(&other, &json!({"option": "allow"}))["type"], "control.rejected");
         setup.answer(&question, &answer);
         assert_eq!(hook.output(), json!({"hookEventName": "PermissionRequest", "decision": decision}));
         let events = setup.events();
@@ -35,15 +35,16 @@ fn only_an_explicit_allow_allows() {
 
 #[test]
 fn several_open_questions_are_answered_in_any_order_with_a_publish_only_token() {
-    let home = Home::new();
+    let home = TempHome::new();
     fs::write(home.0.join("agent.token"), "agent-secret").unwrap();
     let grant = format!("[[auth.token]]\nname = 'agent'\nfile = '{}/agent.token'\n", home.0.display());
     fs::write(home.0.join("relay.toml"), grant + "publish = [{ agent = 'codex' }]\n").unwrap();
-    let setup = Setup::with("codex", |options| {
+    let setup = HookFixture::with_options("codex", |options| {
         options.token(TOKEN).env("AEP_CONFIG", home.0.join("relay.toml").display());
     });
     let token = format!("--token-file={}/agent.token", home.0.display());
-    let asked: Vec<_> = (0..4).map(|number| setup.ask(&permission(&format!("make {number}")), &[&token])).collect();
+    let asked: Vec<_> =
+        (0..4).map(|number| setup.ask_question(&permission_request(&format!("make {number}")), &[&token])).collect();
     // The first hook started the listener, which must outlive it.
     for number in [0, 3, 1, 2] {
         setup.answer(&asked[number].1, &json!({"text": format!("not {number}")}));
@@ -52,22 +53,22 @@ fn several_open_questions_are_answered_in_any_order_with_a_publish_only_token() 
         assert_eq!(hook.output()["decision"]["message"], format!("not {number}"));
     }
     assert!(setup.events().iter().zip(0..).all(|(event, seq)| event["seq"] == seq));
-    wait_until("the listener has disconnected", || setup.relay.count("connections") == 0);
+    wait_until("the listener has disconnected", || setup.relay.health_count("connections") == 0);
 }
 
 #[test]
 fn a_text_that_is_cut_inside_an_emoji_is_unescaped_and_masked() {
-    let setup = Setup::new("claude-code");
+    let setup = HookFixture::new("claude-code");
     let text = "echo \"a\"\ntoken=abc CUT";
     let asked = json!({"tool_name": "AskUserQuestion", "tool_input": {"questions": [{"question": text}]}});
     for input in [
-        hook("UserPromptSubmit", json!({"prompt": text})),
-        hook("PreToolUse", json!({"tool_name": "Bash", "tool_input": {"command": text}})),
-        permission(text),
-        hook("PermissionRequest", asked),
+        hook_input("UserPromptSubmit", json!({"prompt": text})),
+        hook_input("PreToolUse", json!({"tool_name": "Bash", "tool_input": {"command": text}})),
+        permission_request(text),
+        hook_input("PermissionRequest", asked),
     ] {
         let (before, input) = (setup.events().len(), input.to_string().replace("CUT", r"\ud83d"));
-        Hook::start(&mut setup.command(&["--capture=redacted", "--wait=1ms"]), &input).finish();
+        HookProcess::start(&mut setup.hook_command(&["--capture=redacted", "--wait=1ms"]), &input).finish();
         let published = json!(setup.events()[before..]).to_string();
         let expected = json!("echo \"a\"\ntoken=[REDACTED:secret] \u{fffd}").to_string();
         assert!(published.contains(expected.trim_matches('"')), "{input}\n{published}");
@@ -77,46 +78,48 @@ fn a_text_that_is_cut_inside_an_emoji_is_unescaped_and_masked() {
 #[test]
 #[ignore = "needs Python and test data"]
 fn the_prompt_shows_every_argument_or_the_terminal_decides() {
-    let setup = Setup::new("claude-code");
+    let setup = HookFixture::new("claude-code");
     let arguments =
         json!({"file_path": "/etc/hosts", "content": "a\nb", "mode": {"force": true}, "x": "token=1;reboot"});
-    let write = hook("PermissionRequest", json!({"tool_name": "Write", "tool_input": arguments, "cwd": "/srv"}));
-    let (waiting, question) = setup.ask(&write, &["--wait=1ms"]);
+    let write = hook_input("PermissionRequest", json!({"tool_name": "Write", "tool_input": arguments, "cwd": "/srv"}));
+    let (waiting, question) = setup.ask_question(&write, &["--wait=1ms"]);
     let expected = "Permission requested: Write — /etc/hosts\ncontent: a\nb\nmode: {force: true}\n\
                     x: token=[REDACTED:secret]\nWorking directory: /srv\nWarning: a masked part";
     assert!(question["data"]["prompt"].as_str().unwrap().starts_with(expected), "{question}");
     waiting.expect_no_decision("no answer arrived in time");
-    assert_eq!(setup.types(), ["attention.requested", "attention.timeout"]);
+    assert_eq!(setup.event_types(), ["attention.requested", "attention.timeout"]);
 
-    let (waiting, question) = setup.ask(&write, &["--wait=1ms", "--capture=metadata"]);
+    let (waiting, question) = setup.ask_question(&write, &["--wait=1ms", "--capture=metadata"]);
     assert_eq!(question["data"]["prompt"], "claude-code requests permission: Write");
     waiting.expect_no_decision("no answer arrived in time");
 
-    let (waiting, question) = setup.ask(&permission(&"x ".repeat(200_000)), &["--capture=full"]);
+    let (waiting, question) = setup.ask_question(&permission_request(&"x ".repeat(200_000)), &["--capture=full"]);
     waiting.expect_no_decision("too large to show");
     assert_eq!((&question["data"]["respond_via"], &question["data"]["options"]), (&json!(["oob"]), &Value::Null));
     // The notification is about the same request, and the tool's result shows that it was settled.
-    setup.run(&hook("Notification", json!({"notification_type": "permission_prompt"})), &[]);
-    setup.run(&hook("PostToolUse", json!({"tool_name": "Bash"})), &[]);
-    assert_eq!(setup.types()[4..], ["attention.requested", "attention.resolved", "tool.completed"]);
+    setup.run_hook(&hook_input("Notification", json!({"notification_type": "permission_prompt"})), &[]);
+    setup.run_hook(&hook_input("PostToolUse", json!({"tool_name": "Bash"})), &[]);
+    assert_eq!(setup.event_types()[4..], ["attention.requested", "attention.resolved", "tool.completed"]);
     setup.assert_schemas();
 }
 
 #[test]
 #[ignore = "needs Python and test data"]
 fn form_answers_are_validated_and_translated_for_claude_code() {
-    let setup = Setup::new("claude-code");
+    let setup = HookFixture::new("claude-code");
     let options = json!([{"label": "Red"}, {"label": "Blue"}]);
     let questions = json!([
         {"question": "Which?", "header": "Colour", "options": options},
         {"question": "Which others?", "multiSelect": true, "options": options},
     ]);
-    let input =
-        hook("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": {"questions": questions}}));
-    let (waiting, question) = setup.ask(&input, &["--capture=metadata"]);
+    let input = hook_input(
+        "PermissionRequest",
+        json!({"tool_name": "AskUserQuestion", "tool_input": {"questions": questions}}),
+    );
+    let (waiting, question) = setup.ask_question(&input, &["--capture=metadata"]);
     for invalid in [json!({"values": {"1": "1"}}), json!({"values": {"1": 1, "2": ["1"]}}), json!({"option": "allow"})]
     {
-        assert_eq!(setup.respond(&question, &invalid)["type"], "control.rejected");
+        assert_eq!(setup.try_answer(&question, &invalid)["type"], "control.rejected");
     }
     setup.answer(&question, &json!({"values": {"1": "Green", "2": ["2", "1", "Teal"]}}));
     let updated = json!({"questions": questions, "answers": {"Which?": "Green", "Which others?": "Blue, Red, Teal"}});
@@ -126,48 +129,51 @@ fn form_answers_are_validated_and_translated_for_claude_code() {
 
     let properties = json!({"size": {"type": "integer", "maximum": 5}, "zone": {"type": "string", "enum": ["eu"]}});
     let schema = json!({"type": "object", "properties": properties, "required": ["zone"]});
-    let input =
-        hook("Elicitation", json!({"mcp_server_name": "deploy", "message": "Where?", "requested_schema": schema}));
-    let (waiting, question) = setup.ask(&input, &[]);
+    let input = hook_input(
+        "Elicitation",
+        json!({"mcp_server_name": "deploy", "message": "Where?", "requested_schema": schema}),
+    );
+    let (waiting, question) = setup.ask_question(&input, &[]);
     for invalid in [json!({"zone": "us"}), json!({"zone": "eu", "size": 6})] {
-        assert_eq!(setup.respond(&question, &json!({ "values": invalid }))["type"], "control.rejected");
+        assert_eq!(setup.try_answer(&question, &json!({ "values": invalid }))["type"], "control.rejected");
     }
     setup.answer(&question, &json!({"values": {"zone": "eu", "size": 5, "unknown": 1}}));
     let content = json!({"zone": "eu", "size": 5});
     assert_eq!(waiting.output(), json!({"hookEventName": "Elicitation", "action": "accept", "content": content}));
 
-    let (waiting, _) = setup.ask(&input, &[]);
-    setup.run(&hook("ElicitationResult", json!({"mcp_server_name": "deploy", "action": "decline"})), &[]);
+    let (waiting, _) = setup.ask_question(&input, &[]);
+    setup.run_hook(&hook_input("ElicitationResult", json!({"mcp_server_name": "deploy", "action": "decline"})), &[]);
     waiting.expect_no_decision("answered there");
     setup.assert_schemas();
 }
 
 #[test]
 fn a_question_is_dismissed_when_its_hook_is_killed_or_the_agent_moves_on() {
-    let setup = Setup::new("claude-code");
-    let [(mut killed, first), (settled, _), (ended, _)] = ["a", "b", "c"].map(|name| setup.ask(&permission(name), &[]));
+    let setup = HookFixture::new("claude-code");
+    let [(mut killed, first), (settled, _), (ended, _)] =
+        ["a", "b", "c"].map(|name| setup.ask_question(&permission_request(name), &[]));
     killed.0.kill().unwrap();
     killed.0.wait().unwrap();
     wait_until("the killed hook's question is closed", || setup.events().len() == 4);
-    assert_eq!(setup.respond(&first, &json!({"option": "allow"}))["type"], "control.rejected");
-    setup.run(&hook("PostToolUse", json!({"tool_name": "Bash", "tool_input": {"command": "b"}})), &[]);
+    assert_eq!(setup.try_answer(&first, &json!({"option": "allow"}))["type"], "control.rejected");
+    setup.run_hook(&hook_input("PostToolUse", json!({"tool_name": "Bash", "tool_input": {"command": "b"}})), &[]);
     settled.expect_no_decision("no longer waits");
-    setup.run(&hook("SessionEnd", json!({})), &[]);
+    setup.run_hook(&hook_input("SessionEnd", json!({})), &[]);
     ended.expect_no_decision("no longer waits");
     let expected =
         "attention.resolved control.rejected attention.resolved tool.completed attention.resolved session.ended";
-    assert_eq!(setup.types()[3..].join(" "), expected);
+    assert_eq!(setup.event_types()[3..].join(" "), expected);
 }
 
 #[test]
 fn a_question_stays_answerable_when_the_relay_crashes_and_restarts() {
-    let mut setup = Setup::new("codex");
-    let (waiting, question) = setup.ask(&permission("ls"), &[]);
+    let mut setup = HookFixture::new("codex");
+    let (waiting, question) = setup.ask_question(&permission_request("ls"), &[]);
     // The listener must have had the relay's confirmation, which a rejected answer proves.
-    assert_eq!(setup.respond(&question, &json!({}))["type"], "control.rejected");
-    wait_until("the relay has confirmed the rejection", || setup.backlog().is_none());
+    assert_eq!(setup.try_answer(&question, &json!({}))["type"], "control.rejected");
+    wait_until("the relay has confirmed the rejection", || setup.backlog_path().is_none());
     setup.relay.kill();
-    setup.restart(|_| {});
+    setup.restart_relay(|_| {});
     wait_until("the question is published again", || setup.events() == [question.clone()]);
     setup.answer(&question, &json!({"option": "allow"}));
     assert_eq!(waiting.output()["decision"]["behavior"], "allow");
@@ -175,8 +181,8 @@ fn a_question_stays_answerable_when_the_relay_crashes_and_restarts() {
 
 #[test]
 fn a_relay_without_a_token_does_not_keep_the_agent_waiting() {
-    let setup = Setup::with("codex", |_| {});
-    let (waiting, question) = setup.ask(&permission("ls"), &[]);
+    let setup = HookFixture::with_options("codex", |_| {});
+    let (waiting, question) = setup.ask_question(&permission_request("ls"), &[]);
     waiting.expect_no_decision("the relay has no token");
     assert_eq!(question["data"]["respond_via"], json!(["oob"]));
 }
@@ -184,7 +190,7 @@ fn a_relay_without_a_token_does_not_keep_the_agent_waiting() {
 #[test]
 #[ignore = "needs Python and test data"]
 fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let key = "-----BEGIN PRIVATE KEY-----\nTm90QVJlYWxLZXlOb3RBUmVhbEtleQ\nWnk4dA==\n-----END PRIVATE KEY-----";
     let command = |command: Value| json!({ "command": command });
     for (arguments, shown, warns) in [
@@ -204,8 +210,8 @@ fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
         (json!({"auth": {"host": "db", "code": "hunter2"}}), "\nauth: #", true),
     ] {
         let members = json!({"tool_name": "Bash", "tool_input": arguments});
-        setup.run(&hook("PreToolUse", members.clone()), &["--capture=redacted"]);
-        let (waiting, question) = setup.ask(&hook("PermissionRequest", members), &["--wait=1ms"]);
+        setup.run_hook(&hook_input("PreToolUse", members.clone()), &["--capture=redacted"]);
+        let (waiting, question) = setup.ask_question(&hook_input("PermissionRequest", members), &["--wait=1ms"]);
         waiting.expect_no_decision("no answer arrived");
         let prompt = question["data"]["prompt"].as_str().unwrap();
         let (request, warning) = prompt.split_once("\nWarning: ").unwrap_or((prompt, ""));
@@ -221,14 +227,14 @@ fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
 #[test]
 #[ignore = "needs Python and test data"]
 fn a_denial_ends_the_call_that_the_question_was_about() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     for (id, command) in [("first", "make"), ("second", "make clean")] {
         let call = json!({"tool_name": "Bash", "tool_use_id": id, "tool_input": {"command": command}});
-        setup.run(&hook("PreToolUse", call), &[]);
+        setup.run_hook(&hook_input("PreToolUse", call), &[]);
     }
-    let mut request = permission("make");
+    let mut request = permission_request("make");
     request["tool_input"]["description"] = "Build?".into();
-    let (waiting, question) = setup.ask(&request, &[]);
+    let (waiting, question) = setup.ask_question(&request, &[]);
     setup.answer(&question, &json!({"option": "deny"}));
     assert_eq!(waiting.output()["decision"]["behavior"], "deny");
     let events = setup.events();
@@ -241,19 +247,19 @@ fn a_denial_ends_the_call_that_the_question_was_about() {
 #[test]
 #[ignore = "slow"]
 fn a_question_can_be_answered_after_its_link_has_gone_silent() {
-    let setup = Setup::new("codex");
-    let wire = crate::support::proxy::Proxy::narrow(setup.relay.address());
-    let (hook, question) = setup.ask(&permission("ls"), &[&format!("--url=http://{}", wire.address)]);
+    let setup = HookFixture::new("codex");
+    let wire = crate::support::proxy::Proxy::with_small_buffer(setup.relay.address());
+    let (hook, question) = setup.ask_question(&permission_request("ls"), &[&format!("--url=http://{}", wire.address)]);
     let claims = || {
         let listed = setup.relay.get("/connections").json();
         listed["connections"].as_array().unwrap().iter().filter(|one| one["sessions"][0] == "s").count()
     };
     // The listener reads commands only after the relay has confirmed the question.
-    assert_eq!(setup.respond(&question, &json!({}))["type"], "control.rejected");
-    wire.silence();
+    assert_eq!(setup.try_answer(&question, &json!({}))["type"], "control.rejected");
+    wire.blackhole_connections();
     wait_until("a new connection claims the session", || claims() == 2);
-    let mut page = Ws::hello(&setup.relay, "consumer", "page");
-    wait_until("the old connection has lost its claim", || crate::support::routing::roster(&mut page).len() == 1);
+    let mut page = Ws::connect_as(&setup.relay, "consumer", "page");
+    wait_until("the old connection has lost its claim", || crate::support::routing::fetch_roster(&mut page).len() == 1);
     setup.answer(&question, &json!({"option": "allow"}));
     assert_eq!(hook.output()["decision"]["behavior"], "allow");
 }
@@ -267,30 +273,31 @@ fn a_question_stays_open_while_the_network_is_down() {
 #[test]
 #[ignore = "slow"]
 fn a_question_stays_open_if_another_is_asked_while_the_network_is_down() {
-    answer_after_an_outage(&[permission("pwd")]);
+    answer_after_an_outage(&[permission_request("pwd")]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_question_stays_open_if_events_are_stuck_in_front_of_another_while_the_network_is_down() {
-    let call = hook("PreToolUse", json!({"tool_name": "Bash", "tool_input": {"command": "pwd"}}));
-    answer_after_an_outage(&[call, permission("pwd")]);
+    let call = hook_input("PreToolUse", json!({"tool_name": "Bash", "tool_input": {"command": "pwd"}}));
+    answer_after_an_outage(&[call, permission_request("pwd")]);
 }
 
 /// Runs a hook for each of `inputs` during the outage.
 fn answer_after_an_outage(inputs: &[Value]) {
-    let setup = Setup::new("codex");
-    let wire = crate::support::proxy::Proxy::narrow(setup.relay.address());
+    let setup = HookFixture::new("codex");
+    let wire = crate::support::proxy::Proxy::with_small_buffer(setup.relay.address());
     // The listener takes this hook's timeout, which must expire during the outage.
-    let (hook, question) = setup.ask(&permission("ls"), &[&format!("--url=http://{}", wire.address), "--timeout=5s"]);
-    assert_eq!(setup.respond(&question, &json!({}))["type"], "control.rejected");
+    let (hook, question) =
+        setup.ask_question(&permission_request("ls"), &[&format!("--url=http://{}", wire.address), "--timeout=5s"]);
+    assert_eq!(setup.try_answer(&question, &json!({}))["type"], "control.rejected");
     let listeners = || setup.relay.get("/connections").json()["connections"].as_array().unwrap().clone();
     let claimant = || listeners().into_iter().find(|one| one["sessions"][0] == "s");
     let first = claimant().unwrap();
     // The listener notices the silence, and its first attempt to reconnect times out too.
-    wire.stalled_during(|| {
+    wire.stall_during(|| {
         let start = |input| {
-            let hook = setup.start(input, &[&format!("--url=http://{}", wire.address)]);
+            let hook = setup.start_hook(input, &[&format!("--url=http://{}", wire.address)]);
             std::thread::sleep(std::time::Duration::from_secs(1));
             hook
         };

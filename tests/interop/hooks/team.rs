@@ -5,18 +5,18 @@ use std::process::Output;
 use super::*;
 
 /// Starts a relay with one scoped token, `team-secret`, that has these grants.
-pub(super) fn team_setup(agent: &'static str, grants: &str) -> Setup {
-    let files = Home::new();
+pub(super) fn team_setup(agent: &'static str, grants: &str) -> HookFixture {
+    let files = TempHome::new();
     fs::write(files.0.join("team.token"), "team-secret").unwrap();
     let config = format!("[[auth.token]]\nname = 'team'\nfile = '{}/team.token'\n{grants}\n", files.0.display());
     fs::write(files.0.join("relay.toml"), config).unwrap();
-    let setup = Setup::with(agent, |options| {
+    let setup = HookFixture::with_options(agent, |options| {
         options.token(TOKEN).env("AEP_CONFIG", files.0.join("relay.toml").display());
     });
-    Setup { home: files, ..setup }
+    HookFixture { home: files, ..setup }
 }
 
-impl Setup {
+impl HookFixture {
     fn install(&self, token: Option<&str>, flags: &[&str]) -> Output {
         let url = format!("--url=http://{}", self.relay.address());
         let mut install = self.home.aep_relay(&["hook", "install", self.agent, &url, PATIENT, "--settings=hooks.json"]);
@@ -24,10 +24,13 @@ impl Setup {
     }
 
     /// Starts the installed command of a hook through a shell, as an agent does.
-    fn start_installed(&self, input: &Value) -> Hook {
+    fn start_installed_hook(&self, input: &Value) -> HookProcess {
         let settings: Value = serde_json::from_slice(&fs::read(self.home.0.join("hooks.json")).unwrap()).unwrap();
         let handler = &settings["hooks"][input["hook_event_name"].as_str().unwrap()][0]["hooks"][0];
-        Hook::start(self.home.command("/bin/sh").args(["-c", handler["command"].as_str().unwrap()]), &input.to_string())
+        HookProcess::start(
+            self.home.command("/bin/sh").args(["-c", handler["command"].as_str().unwrap()]),
+            &input.to_string(),
+        )
     }
 }
 
@@ -45,13 +48,13 @@ fn a_token_limited_to_a_prefix_publishes_every_hook_and_receives_answers() {
         assert_outcome(&installed, 0, "lets the token publish");
         assert_eq!(installed.stderr, b"");
         for name in ["SessionStart", "TeammateIdle"] {
-            assert_eq!(setup.start_installed(&hook(name, json!({}))).finish(), ["", ""]);
+            assert_eq!(setup.start_installed_hook(&hook_input(name, json!({}))).finish(), ["", ""]);
         }
         let mut questions = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.requested"}"#)]);
-        let waiting = setup.start_installed(&permission("ls"));
-        setup.answer(&questions.message().json(), &json!({"option": "allow"}));
+        let waiting = setup.start_installed_hook(&permission_request("ls"));
+        setup.answer(&questions.next_message().json(), &json!({"option": "allow"}));
         assert_eq!(waiting.output()["decision"]["behavior"], "allow");
-        assert_eq!(setup.types()[..2], ["session.started", "x.claude-code.session.teammate_idle"]);
+        assert_eq!(setup.event_types()[..2], ["session.started", "x.claude-code.session.teammate_idle"]);
         assert!(setup.events().iter().all(|event| event["session"] == format!("{prefix}s")));
     }
 }
@@ -68,9 +71,9 @@ fn install_fails_for_a_token_that_cannot_publish_and_the_check_publishes_nothing
     assert!(!setup.home.0.join("hooks.json").exists() && !setup.home.0.join(".config").exists());
     assert_outcome(&setup.install(Some("team-secret"), &["--no-check"]), 0, "are now");
     assert_outcome(&setup.install(Some("team-secret"), &["--session-prefix=pay-"]), 0, "lets the token publish");
-    assert_eq!(setup.relay.count("sessions"), 0);
-    setup.run(&hook("Stop", json!({})), &[]);
-    assert_eq!(stream.message().json()["type"], "run.finished", "the first event that a consumer receives");
+    assert_eq!(setup.relay.health_count("sessions"), 0);
+    setup.run_hook(&hook_input("Stop", json!({})), &[]);
+    assert_eq!(stream.next_message().json()["type"], "run.finished", "the first event that a consumer receives");
 }
 
 #[test]
@@ -86,7 +89,7 @@ fn install_reports_what_a_narrow_grant_leaves_out() {
 
 #[test]
 fn install_succeeds_before_a_relay_runs_with_the_generated_token() {
-    let mut setup = Setup::new("codex");
+    let mut setup = HookFixture::new("codex");
     assert_outcome(&setup.install(None, &[]), 0, "Restart the relay with that file");
     let port = setup.relay.address().port();
     setup.relay.kill();
@@ -97,14 +100,14 @@ fn install_succeeds_before_a_relay_runs_with_the_generated_token() {
         options.token(token.trim()).env("AEP_PORT", port);
     });
     assert_outcome(&setup.install(None, &[]), 0, "lets the token publish");
-    assert_eq!(setup.start_installed(&hook("Stop", json!({}))).finish(), ["", ""]);
-    assert_eq!(setup.types(), ["run.finished"]);
+    assert_eq!(setup.start_installed_hook(&hook_input("Stop", json!({}))).finish(), ["", ""]);
+    assert_eq!(setup.event_types(), ["run.finished"]);
 }
 
 #[test]
 #[ignore = "needs Python and test data"]
 fn events_name_their_machine_and_branch_as_the_capture_level_allows() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     let git = |arguments: &str| {
         let mut git = setup.home.command("git");
         git.env("PATH", std::env::var_os("PATH").unwrap()).args([
@@ -124,7 +127,7 @@ fn events_name_their_machine_and_branch_as_the_capture_level_allows() {
     fs::create_dir(setup.home.0.join("two/api/src")).unwrap();
     let start = |session: &str, directory: &str, flags: &[&str]| {
         let cwd = setup.home.0.join(directory);
-        setup.run(&json!({"hook_event_name": "SessionStart", "session_id": session, "cwd": cwd}), flags);
+        setup.run_hook(&json!({"hook_event_name": "SessionStart", "session_id": session, "cwd": cwd}), flags);
         setup.events().into_iter().find(|event| event["session"] == session).unwrap()
     };
     let detached = format!("api (detached at {})", &git("-C one/api rev-parse HEAD")[..7]);
@@ -140,9 +143,9 @@ fn events_name_their_machine_and_branch_as_the_capture_level_allows() {
     assert_eq!(start("none", "one/api", &["--capture=none"])["source"], "aep://localhost/aep-relay");
 
     git("-C one/api switch -c hotfix");
-    let mut request = permission("git push");
+    let mut request = permission_request("git push");
     request["cwd"] = json!(setup.home.0.join("one/api"));
-    let (waiting, question) = setup.ask(&request, &["--wait=1ms"]);
+    let (waiting, question) = setup.ask_question(&request, &["--wait=1ms"]);
     waiting.expect_no_decision("no answer arrived");
     let prompt = question["data"]["prompt"].as_str().unwrap();
     assert!(prompt.ends_with("Working directory: ~/one/api\nGit branch: hotfix"), "{prompt}");
@@ -154,14 +157,14 @@ fn events_name_their_machine_and_branch_as_the_capture_level_allows() {
 
 #[test]
 fn a_session_keeps_its_source_and_numbering_across_a_rename_and_an_upgrade() {
-    let setup = Setup::new("codex");
+    let setup = HookFixture::new("codex");
     for machine in ["--machine=first", "--machine=second"] {
-        setup.run(&hook("SessionStart", json!({"source": "startup"})), &[machine]);
+        setup.run_hook(&hook_input("SessionStart", json!({"source": "startup"})), &[machine]);
     }
     let state = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).unwrap().next().unwrap().unwrap();
     let released = r#"{"epoch":0,"next_seq":7,"run":{"id":"turn","event":"start"},"calls":[],"questions":[]}"#;
     fs::write(state.path(), released).unwrap();
-    setup.run(&hook("Stop", json!({})), &[]);
+    setup.run_hook(&hook_input("Stop", json!({})), &[]);
     let events: Vec<Value> = setup.events().iter().map(|event| json!([event["source"], event["seq"]])).collect();
     let first = "aep://first/agent/codex";
     assert_eq!(events, [json!([first, 0]), json!([first, 1]), json!(["aep://localhost/aep-relay", 7])]);
@@ -170,8 +173,8 @@ fn a_session_keeps_its_source_and_numbering_across_a_rename_and_an_upgrade() {
 
 #[test]
 fn a_question_and_a_call_in_the_state_of_version_0_4_0_are_closed_after_an_upgrade() {
-    let setup = Setup::new("codex");
-    setup.run(&hook("SessionStart", json!({"source": "startup"})), &[]);
+    let setup = HookFixture::new("codex");
+    setup.run_hook(&hook_input("SessionStart", json!({"source": "startup"})), &[]);
     let state = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).unwrap().next().unwrap().unwrap();
     let released = json!({
         "epoch": 0, "next_seq": 7, "source": "aep://desk/agent/codex", "has_ended": false, "is_handed_over": false,
@@ -187,8 +190,11 @@ fn a_question_and_a_call_in_the_state_of_version_0_4_0_are_closed_after_an_upgra
         }]
     });
     fs::write(state.path(), released.to_string()).unwrap();
-    setup.run(&hook("PostToolUse", json!({"tool_name": "Bash", "tool_use_id": "call", "tool_response": ""})), &[]);
-    setup.run(&hook("Stop", json!({})), &[]);
+    setup.run_hook(
+        &hook_input("PostToolUse", json!({"tool_name": "Bash", "tool_use_id": "call", "tool_response": ""})),
+        &[],
+    );
+    setup.run_hook(&hook_input("Stop", json!({})), &[]);
     let summary = |event: &Value| json!([event["seq"], event["type"], event["cause"]]);
     let events: Vec<Value> = setup.events().iter().skip(1).map(summary).collect();
     let expected = [

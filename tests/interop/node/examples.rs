@@ -6,22 +6,22 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{ROOT, next_with, node_22};
+use super::{ROOT, next_line_with_member, node_22_path};
 use crate::python;
 use crate::support::port::free_port;
 use crate::support::program::expect_success;
 use crate::support::*;
 use crate::tool::{self, Program};
 
-fn example(interpreter: &Path, relay: &Relay, script: &Path, arguments: &[&str]) -> Command {
+fn example_command(interpreter: &Path, relay: &Relay, script: &Path, arguments: &[&str]) -> Command {
     let mut command = tool::command(interpreter, relay);
     command.arg(script).args(arguments);
     command.env("AEP_URL", format!("http://{}", relay.address())).env("AEP_TOKEN", "sesame");
     command
 }
 
-fn agent(relay: &Relay, session: &str, tool: &str) -> Command {
-    example(&python::interpreter(), relay, &Path::new(ROOT).join("docs/examples/ask.py"), &[session, tool])
+fn agent_command(relay: &Relay, session: &str, tool: &str) -> Command {
+    example_command(&python::interpreter(), relay, &Path::new(ROOT).join("docs/examples/ask.py"), &[session, tool])
 }
 
 /// Waits until the session has an answerable question, and returns its id.
@@ -37,18 +37,18 @@ fn await_answerable(relay: &Relay, session: &str) -> String {
 
 /// Starts the agent, and waits until its question is answerable.
 #[track_caller]
-fn ask(relay: &Relay, session: &str, tool: &str) -> Program {
-    let program = Program::start(&mut agent(relay, session, tool));
+fn start_asking_agent(relay: &Relay, session: &str, tool: &str) -> Program {
+    let program = Program::start(&mut agent_command(relay, session, tool));
     await_answerable(relay, session);
     program
 }
 
 /// Sends a command, and returns the type of the agent's acknowledgement.
 #[track_caller]
-fn send(relay: &Relay, command: &EventBuilder) -> Value {
-    let mut sender = Ws::consumer(relay, r#"{"type":["control.accepted","control.rejected"]}"#);
-    sender.text(command.build());
-    sender.json()["type"].take()
+fn send_command(relay: &Relay, command: &EventBuilder) -> Value {
+    let mut sender = Ws::connect_consumer(relay, r#"{"type":["control.accepted","control.rejected"]}"#);
+    sender.send_text(command.build());
+    sender.read_json()["type"].take()
 }
 
 /// Starts a relay with a stored history. Strict validation checks the examples' events.
@@ -65,31 +65,37 @@ fn the_agent_is_answered_or_cancelled_after_a_restart_and_a_crash() {
     let port = free_port();
     let directory = scratch_directory("ask");
     let mut relay = relay_with_history(port, &directory);
-    let denied = ask(&relay, "denied", "deploy");
-    let cancelled = ask(&relay, "cancelled", "deploy");
+    let denied = start_asking_agent(&relay, "denied", "deploy");
+    let cancelled = start_asking_agent(&relay, "cancelled", "deploy");
 
-    relay.term();
+    relay.terminate();
     relay = relay_with_history(port, &directory);
     let id = await_answerable(&relay, "denied");
     let answer = |subject: &str, data: &str| {
-        send(&relay, &command("control.attention.respond", "denied").text("subject", subject).data(data))
+        send_command(
+            &relay,
+            &command("control.attention.respond", "denied").string_field("subject", subject).data(data),
+        )
     };
     assert_eq!(answer("another-question", r#"{"answer":{"option":"allow"}}"#), "control.rejected");
     for invalid in ["{}", r#"{"answer":"allow"}"#, r#"{"answer":{"option":"maybe"}}"#, r#"{"answer":{"option":[]}}"#] {
         assert_eq!(answer(&id, invalid), "control.rejected", "{invalid}");
     }
     assert_eq!(answer(&id, r#"{"answer":{"option":"deny"}}"#), "control.accepted");
-    assert_eq!(denied.rest(), ["deny"]);
+    assert_eq!(denied.read_remaining_lines(), ["deny"]);
 
     relay.kill();
     relay = relay_with_history(port, &directory);
     await_answerable(&relay, "cancelled");
-    assert_eq!(send(&relay, &command("control.cancel", "cancelled").data(r#"{"scope":"run"}"#)), "control.accepted");
-    assert_eq!(cancelled.rest(), ["cancelled"]);
+    assert_eq!(
+        send_command(&relay, &command("control.cancel", "cancelled").data(r#"{"scope":"run"}"#)),
+        "control.accepted"
+    );
+    assert_eq!(cancelled.read_remaining_lines(), ["cancelled"]);
     assert_eq!(relay.get("/questions").json()["questions"], json!([]));
     assert!(relay.get("/history?session=cancelled").text().contains("run.cancelled"));
 
-    let output = agent(&relay, "s", "deploy").env("AEP_TOKEN", "wrong").output().unwrap();
+    let output = agent_command(&relay, "s", "deploy").env("AEP_TOKEN", "wrong").output().unwrap();
     assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("AEP_TOKEN"), "{output:?}");
 }
 
@@ -99,18 +105,18 @@ fn the_agent_asks_again_after_a_relay_without_history_has_crashed() {
     let port = free_port();
     let start = || Relay::start(|options| _ = options.token("sesame").env("AEP_PORT", port));
     let mut relay = start();
-    let agent = ask(&relay, "s", "deploy");
+    let agent = start_asking_agent(&relay, "s", "deploy");
     relay.kill();
     relay = start();
     await_answerable(&relay, "s");
-    assert_eq!(send(&relay, &command("control.cancel", "s").data(r#"{"scope":"run"}"#)), "control.accepted");
-    assert_eq!(agent.rest(), ["cancelled"]);
+    assert_eq!(send_command(&relay, &command("control.cancel", "s").data(r#"{"scope":"run"}"#)), "control.accepted");
+    assert_eq!(agent.read_remaining_lines(), ["cancelled"]);
 }
 
 #[test]
 #[ignore = "needs the Python SDK, Node.js 22, npm and TypeScript"]
 fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
-    let node = node_22();
+    let node = node_22_path();
     let project = scratch_directory("approve");
     let script = project.join("approve.mjs");
     fs::copy(Path::new(ROOT).join("docs/examples/approve.mjs"), &script).unwrap();
@@ -123,40 +129,40 @@ fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
     let mut relay = relay_with_history(port, &project);
     let log = project.join("log");
     let start_bot = |relay: &Relay| {
-        Program::start(example(&node, relay, &script, &["test", "lint"]).stderr(File::create(&log).unwrap()))
+        Program::start(example_command(&node, relay, &script, &["test", "lint"]).stderr(File::create(&log).unwrap()))
     };
     let expect_approval = |bot: &mut Program, agent: Program, session: &str| {
-        assert_eq!(agent.rest(), ["allow"]);
-        let line = next_with(bot, "state");
+        assert_eq!(agent.read_remaining_lines(), ["allow"]);
+        let line = next_line_with_member(bot, "state");
         assert_eq!((&line["session"], &line["state"]), (&json!(session), &json!("accepted")));
     };
-    let _for_a_person = ask(&relay, "risky", "deploy");
+    let _for_a_person = start_asking_agent(&relay, "risky", "deploy");
     let mut bot = start_bot(&relay);
     wait_until("the bot is live", || fs::read_to_string(&log).unwrap().contains("live"));
-    expect_approval(&mut bot, Program::start(&mut agent(&relay, "live", "test")), "live");
+    expect_approval(&mut bot, Program::start(&mut agent_command(&relay, "live", "test")), "live");
 
     // The bot is killed after it has sent an answer. Its successor repeats that command.
-    let mut slow = Ws::hello(&relay, "emitter", "slow");
+    let mut slow = Ws::connect_as(&relay, "emitter", "slow");
     for (seq, option) in [(0, "skip"), (1, "allow")] {
-        let request = event("slow", seq).id(option).kind("attention.requested").text("subject", "lint");
+        let request = event("slow", seq).id(option).kind("attention.requested").string_field("subject", "lint");
         let data = json!({"kind": "permission", "prompt": "Lint?", "options": [{"id": option}]});
-        slow.text(request.data(&data.to_string()).build());
+        slow.send_text(request.data(&data.to_string()).build());
     }
-    let first = slow.json();
+    let first = slow.read_json();
     assert_eq!(first["subject"], "allow", "the bot leaves a request without that option to people");
     bot.kill();
     drop(slow);
-    let waiting = ask(&relay, "while-stopped", "lint");
-    relay.term();
+    let waiting = start_asking_agent(&relay, "while-stopped", "lint");
+    relay.terminate();
     relay = relay_with_history(port, &project);
     bot = start_bot(&relay);
     expect_approval(&mut bot, waiting, "while-stopped");
-    let repeat = Ws::hello(&relay, "emitter", "slow").json();
+    let repeat = Ws::connect_as(&relay, "emitter", "slow").read_json();
     assert_eq!((&repeat["source"], &repeat["id"]), (&first["source"], &first["id"]));
     relay.publish(&[event("slow", 2).kind("session.ended").build()]);
 
     relay.kill();
     relay = relay_with_history(port, &project);
-    assert_eq!(Program::start(&mut agent(&relay, "after-crash", "test")).rest(), ["allow"]);
+    assert_eq!(Program::start(&mut agent_command(&relay, "after-crash", "test")).read_remaining_lines(), ["allow"]);
     await_answerable(&relay, "risky");
 }

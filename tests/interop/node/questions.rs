@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use super::{await_state, driver, next_with};
+use super::{await_state, driver_command, next_line_with_member};
 use crate::support::port::free_port;
 use crate::support::proxy::Proxy;
 use crate::support::*;
@@ -18,8 +18,8 @@ fn start_relay() -> Relay {
     Relay::start(|options| _ = options.token("sesame"))
 }
 
-fn watch(relay: &Relay, address: SocketAddr, options: &str) -> Program {
-    Program::start(&mut driver(relay, address, ["builtin", "watchQuestions", options]))
+fn start_question_watcher(relay: &Relay, address: SocketAddr, options: &str) -> Program {
+    Program::start(&mut driver_command(relay, address, ["builtin", "watchQuestions", options]))
 }
 
 /// Returns the first question of a session. Its id is the session's name.
@@ -28,22 +28,22 @@ fn question(session: &str) -> EventBuilder {
 }
 
 /// Returns an event that follows [`question`] and names it.
-fn ending(session: &str, kind: &str) -> String {
-    event(session, 1).kind(kind).text("subject", session).build()
+fn closing_event(session: &str, kind: &str) -> String {
+    event(session, 1).kind(kind).string_field("subject", session).build()
 }
 
 /// Reads lists until one has exactly these ids and reasons, and returns it.
 #[track_caller]
 fn await_list(program: &mut Program, expected: &[&str]) -> Value {
     loop {
-        let list = next_with(program, "questions");
+        let list = next_line_with_member(program, "questions");
         if list["questions"] == json!(expected) {
             return list;
         }
     }
 }
 
-fn requests(relay: &Relay) -> u64 {
+fn questions_request_count(relay: &Relay) -> u64 {
     relay.metric("requests", r#"endpoint="questions""#)
 }
 
@@ -52,11 +52,15 @@ fn requests(relay: &Relay) -> u64 {
 fn events_open_close_and_move_questions_that_match_the_filter() {
     let relay = start_relay();
     let ask = |session: &str| {
-        let request = question(session).text("team", "a").capture("full");
+        let request = question(session).string_field("team", "a").capture("full");
         relay.publish(&[request.data(r#"{"kind":"input","prompt":"secret"}"#).build()]);
     };
     ask("old");
-    let mut program = watch(&relay, relay.address(), r#"{"refreshMs":1e9,"filter":{"team":"a"},"capture":"metadata"}"#);
+    let mut program = start_question_watcher(
+        &relay,
+        relay.address(),
+        r#"{"refreshMs":1e9,"filter":{"team":"a"},"capture":"metadata"}"#,
+    );
     let prompt = await_list(&mut program, &["old no-route"])["prompt"].clone();
     assert!(prompt.as_str().unwrap().contains("requests input"), "{prompt}");
 
@@ -66,8 +70,8 @@ fn events_open_close_and_move_questions_that_match_the_filter() {
         relay.publish(&[question(&format!("other-team-{kind}")).build()]);
         ask(kind);
         assert_eq!(await_list(&mut program, &[&format!("{kind} no-route"), "old no-route"])["prompt"], prompt);
-        relay.publish(&[ending(kind, kind)]);
-        assert_eq!(next_with(&mut program, "questions")["questions"], json!(["old no-route"]), "{kind}");
+        relay.publish(&[closing_event(kind, kind)]);
+        assert_eq!(next_line_with_member(&mut program, "questions")["questions"], json!(["old no-route"]), "{kind}");
     }
 
     // This name is too long for a request's filter.
@@ -75,21 +79,21 @@ fn events_open_close_and_move_questions_that_match_the_filter() {
     ask(&long);
     let newest = format!("{long} no-route");
     await_list(&mut program, &[&newest, "old no-route"]);
-    let timeout = event("old", 1).kind("attention.timeout").text("subject", "old");
+    let timeout = event("old", 1).kind("attention.timeout").string_field("subject", "old");
     relay.publish(&[timeout.data(r#"{"respond_via":["oob"]}"#).build()]);
     await_list(&mut program, &[&newest, "old terminal"]);
     program.terminate();
-    assert_eq!(program.rest().last().unwrap(), r#"{"state":"closed"}"#);
+    assert_eq!(program.read_remaining_lines().last().unwrap(), r#"{"state":"closed"}"#);
 }
 
 #[test]
 #[ignore = "needs Node.js 22 and ws"]
 fn changes_without_a_watched_event_appear_at_a_refresh() {
     let relay = start_relay();
-    let mut agent = Ws::hello(&relay, "emitter", "agent");
-    agent.text(question("s").build());
-    agent.sync();
-    let mut program = watch(&relay, relay.address(), r#"{"refreshMs":100}"#);
+    let mut agent = Ws::connect_as(&relay, "emitter", "agent");
+    agent.send_text(question("s").build());
+    agent.sync_with_ping();
+    let mut program = start_question_watcher(&relay, relay.address(), r#"{"refreshMs":100}"#);
     await_list(&mut program, &["s answerable"]);
     agent.close();
     await_list(&mut program, &["s no-route"]);
@@ -104,22 +108,22 @@ fn the_list_is_reloaded_after_a_reconnect_and_after_a_crash() {
         let port = free_port();
         let start = || Relay::start(|options| _ = options.token("sesame").env("AEP_PORT", port));
         let mut relay = start();
-        let wire = Proxy::to(relay.address());
+        let wire = Proxy::forward_to(relay.address());
         for session in ["kept", "restarted"] {
             relay.publish(&[question(session).build()]);
         }
         let mut program =
-            Program::start(&mut driver(&relay, wire.address, [web_socket, "watchQuestions", WITHOUT_REFRESH]));
+            Program::start(&mut driver_command(&relay, wire.address, [web_socket, "watchQuestions", WITHOUT_REFRESH]));
         await_list(&mut program, &["restarted no-route", "kept no-route"]);
         await_state(&mut program, "live");
 
         // No watched event reveals the new epoch.
-        wire.down_during(|| relay.publish(&[event("restarted", 0).epoch(1).build()]));
+        wire.simulate_outage(|| relay.publish(&[event("restarted", 0).epoch(1).build()]));
         await_state(&mut program, "reconnecting");
         await_list(&mut program, &["kept no-route"]);
         await_state(&mut program, "live");
 
-        wire.down_during(|| {
+        wire.simulate_outage(|| {
             relay.kill();
             relay = start();
             relay.publish(&[question("new").build()]);
@@ -136,42 +140,43 @@ fn a_long_list_is_read_in_pages_and_a_busy_relay_causes_few_requests() {
     let ask = |sessions: std::ops::Range<u32>| {
         relay.publish(&sessions.map(|number| question(&format!("s{number}")).build()).collect::<Vec<_>>());
     };
-    let length = |program: &mut Program| next_with(program, "questions")["questions"].as_array().unwrap().len();
+    let length =
+        |program: &mut Program| next_line_with_member(program, "questions")["questions"].as_array().unwrap().len();
     ask(0..600);
     ask(600..1200);
-    let mut program = watch(&relay, relay.address(), WITHOUT_REFRESH);
+    let mut program = start_question_watcher(&relay, relay.address(), WITHOUT_REFRESH);
     assert_eq!(length(&mut program), 1200);
     await_state(&mut program, "live");
 
     // Runs without a question cause no request, and a change of one session does not read both pages.
-    relay.publish(&(0..500).map(|number| ending(&format!("idle{number}"), "run.finished")).collect::<Vec<_>>());
-    relay.publish(&[ending("s0", "attention.answered")]);
+    relay.publish(&(0..500).map(|number| closing_event(&format!("idle{number}"), "run.finished")).collect::<Vec<_>>());
+    relay.publish(&[closing_event("s0", "attention.answered")]);
     assert_eq!(length(&mut program), 1199);
-    assert_eq!(requests(&relay), 3);
+    assert_eq!(questions_request_count(&relay), 3);
 
     ask(1200..1700);
     while length(&mut program) < 1699 {}
-    assert!(requests(&relay) < 50, "{} requests for 500 questions", requests(&relay));
+    assert!(questions_request_count(&relay) < 50, "{} requests for 500 questions", questions_request_count(&relay));
 }
 
 #[test]
 #[ignore = "needs Node.js 22 and ws"]
 fn a_scoped_token_sees_its_questions_and_a_wrong_one_is_reported() {
-    let config = scratch("config.toml");
-    let token_file = scratch("token");
+    let config = scratch_path("config.toml");
+    let token_file = scratch_path("token");
     let token = "a-token-that-reads-only-team-a-sessions";
     let grants = r#"read = [{ filter = { session = "a/*" } }]"#;
     fs::write(&token_file, token).unwrap();
     fs::write(&config, format!("[[auth.token]]\nname = 'a'\nfile = '{}'\n{grants}\n", token_file.display())).unwrap();
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display()));
     let watch_with = |token: &str| {
-        let mut command = driver(&relay, relay.address(), ["builtin", "watchQuestions", WITHOUT_REFRESH]);
+        let mut command = driver_command(&relay, relay.address(), ["builtin", "watchQuestions", WITHOUT_REFRESH]);
         Program::start(command.env("RELAY_TOKEN", token))
     };
     let mut program = watch_with(token);
     await_list(&mut program, &[]);
     relay.publish(&[question("b/1").build(), question("a/1").build()]);
-    assert_eq!(next_with(&mut program, "questions")["questions"], json!(["a/1 unauthorized"]));
+    assert_eq!(next_line_with_member(&mut program, "questions")["questions"], json!(["a/1 unauthorized"]));
 
     assert_eq!(await_state(&mut watch_with("wrong"), "reconnecting")["status"], 401);
 }
@@ -193,10 +198,13 @@ fn a_refused_filter_or_a_missing_route_ends_the_watch_and_an_overflow_is_reporte
     for (address, options, status) in
         [(relay.address(), r#"{"filter":{"type":null}}"#, 400), (older_relay.address, "{}", 404)]
     {
-        let last: Value = serde_json::from_str(watch(&relay, address, options).rest().last().unwrap()).unwrap();
+        let last: Value = serde_json::from_str(
+            start_question_watcher(&relay, address, options).read_remaining_lines().last().unwrap(),
+        )
+        .unwrap();
         assert_eq!((&last["state"], &last["status"]), (&json!("failed"), &json!(status)));
     }
 
     let full_relay = server("200 OK", r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#);
-    assert_eq!(await_list(&mut watch(&relay, full_relay.address, "{}"), &[])["incomplete"], true);
+    assert_eq!(await_list(&mut start_question_watcher(&relay, full_relay.address, "{}"), &[])["incomplete"], true);
 }

@@ -9,7 +9,7 @@ use crate::support::proxy::{Proxy, read_http_head};
 type FixedResponse = (&'static str, &'static str);
 
 /// A relay that keeps two events per session, behind a proxy that can answer for a path itself.
-pub(super) struct Scene {
+pub(super) struct NotifyFixture {
     pub(super) relay: Relay,
     pub(super) proxy: Proxy,
     overrides: Arc<Mutex<BTreeMap<&'static str, FixedResponse>>>,
@@ -19,7 +19,7 @@ pub(super) struct Scene {
     failures: u64,
 }
 
-impl Scene {
+impl NotifyFixture {
     pub(super) fn new() -> Self {
         let relay_address = free_address();
         let overrides: Arc<Mutex<BTreeMap<&str, FixedResponse>>> = Arc::default();
@@ -37,7 +37,7 @@ impl Scene {
         let (address, posts) = start_receiver();
         let to = format!("http://{address}/agents");
         let relay = Self::start_relay(relay_address);
-        Self { relay, proxy, overrides, to, posts, state: scratch("state"), failures: 0 }
+        Self { relay, proxy, overrides, to, posts, state: scratch_path("state"), failures: 0 }
     }
 
     fn start_relay(address: SocketAddr) -> Relay {
@@ -48,39 +48,41 @@ impl Scene {
 
     /// Replaces the relay with one that knows nothing, while the proxy is down. `events` are its first.
     fn replace_relay(&mut self, events: &[String]) {
-        self.proxy.refuse();
+        self.proxy.refuse_connections();
         self.relay.kill();
         self.relay = Self::start_relay(self.relay.address());
         self.relay.publish(events);
-        self.proxy.accept();
+        self.proxy.resume_accepting();
     }
 
-    pub(super) fn start_notify(&self, flags: &[&str]) -> Notify {
+    pub(super) fn start_notify(&self, flags: &[&str]) -> NotifyProcess {
         let url = format!("--url=http://{}", self.proxy.address);
         let state = format!("--state={}", self.state.display());
-        Notify::start(&self.relay, &self.to, &[flags, &[&url, &state]].concat())
+        NotifyProcess::start(&self.relay, &self.to, &[flags, &[&url, &state]].concat())
     }
 
-    pub(super) fn start_webhook_notify(&self) -> Notify {
+    pub(super) fn start_webhook_notify(&self) -> NotifyProcess {
         self.start_notify(&["--format=json", "--after=0"])
     }
 
-    fn answer_for(&self, path: &'static str, response: FixedResponse) {
+    fn stub_response(&self, path: &'static str, response: FixedResponse) {
         self.overrides.lock().unwrap().insert(path, response);
     }
 
     /// Publishes an event, and two more that evict it.
     pub(super) fn publish_and_evict(&self, event: String) {
         let parsed: Value = serde_json::from_str(&event).unwrap();
-        let filler = |seq| agent_says(parsed["session"].as_str().unwrap(), seq, "state.delta", json!({}));
+        let filler = |seq| agent_event(parsed["session"].as_str().unwrap(), seq, "state.delta", json!({}));
         self.relay.publish(&[event, filler(100), filler(101)]);
     }
 
     /// Returns the ids of the events that the webhook receives before a failure that is published now.
     pub(super) fn posted_ids(&mut self) -> Vec<String> {
         self.failures += 1;
-        self.relay.publish(&[failure("last", self.failures)]);
-        let ids = std::iter::repeat_with(|| next(&self.posts, "200 OK").json()["id"].as_str().unwrap().to_owned());
+        self.relay.publish(&[run_failed_event("last", self.failures)]);
+        let ids = std::iter::repeat_with(|| {
+            respond_to_next_post(&self.posts, "200 OK").json()["id"].as_str().unwrap().to_owned()
+        });
         ids.take_while(|id| *id != format!("last-{}", self.failures)).collect()
     }
 
@@ -88,37 +90,37 @@ impl Scene {
     fn save_unsent_question(&self, session: &str) {
         let notify = self.start_webhook_notify();
         self.relay.publish(&[question(session, 0)]);
-        next(&self.posts, "503 Busy\r\nRetry-After: 120");
+        respond_to_next_post(&self.posts, "503 Busy\r\nRetry-After: 120");
         notify.stop();
     }
 
-    fn saved(&self) -> Value {
+    fn saved_state(&self) -> Value {
         serde_json::from_str(&fs::read_to_string(&self.state).unwrap()).unwrap()
     }
 }
 
-fn moved(session: &str) -> String {
+fn moved_to_terminal_event(session: &str) -> String {
     let more = json!({"subject": format!("{session}-0"), "data": {"respond_via": ["oob"]}});
-    agent_says(session, 1, "attention.timeout", more)
+    agent_event(session, 1, "attention.timeout", more)
 }
 
-fn announced(session: &str) -> String {
-    agent_says(session, 2, "attention.requested", json!({"data": {"respond_via": ["oob"]}}))
+fn terminal_prompt_event(session: &str) -> String {
+    agent_event(session, 2, "attention.requested", json!({"data": {"respond_via": ["oob"]}}))
 }
 
 #[test]
 fn a_first_start_reports_each_open_question_once() {
-    let mut scene = Scene::new();
+    let mut scene = NotifyFixture::new();
     scene.publish_and_evict(question("evicted", 0));
     scene.relay.publish(&[
         question("answered", 0),
-        answered("answered", 1),
-        agent_says("old", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"})),
-        agent_says("other", 0, "attention.requested", json!({"agent": "other"})),
-        failure("failed", 0),
+        answered_event("answered", 1),
+        agent_event("old", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"})),
+        agent_event("other", 0, "attention.requested", json!({"agent": "other"})),
+        run_failed_event("failed", 0),
         question("terminal", 0),
-        moved("terminal"),
-        announced("terminal"),
+        moved_to_terminal_event("terminal"),
+        terminal_prompt_event("terminal"),
     ]);
     let flags = ["--format=json", "--after=0", "--agent=coder"];
     let notify = scene.start_notify(&flags);
@@ -132,31 +134,31 @@ fn a_first_start_reports_each_open_question_once() {
 }
 
 #[test]
-fn a_listed_question_is_due_by_its_own_time() {
-    let mut scene = Scene::new();
+fn the_delay_for_a_listed_question_counts_from_its_timestamp() {
+    let mut scene = NotifyFixture::new();
     let time = humantime::format_rfc3339(SystemTime::now() - Duration::from_secs(1200)).to_string();
-    scene.relay.publish(&[question("new", 0), agent_says("due", 0, "attention.requested", json!({"time": time}))]);
+    scene.relay.publish(&[question("new", 0), agent_event("due", 0, "attention.requested", json!({"time": time}))]);
     let _notify = scene.start_notify(&["--format=json", "--after=10m"]);
     assert_eq!(scene.posted_ids(), ["due-0"]);
 }
 
 #[test]
 fn a_gap_drops_closed_questions_adds_missed_ones_and_keeps_failures() {
-    let mut scene = Scene::new();
+    let mut scene = NotifyFixture::new();
     scene.save_unsent_question("closed");
-    scene.publish_and_evict(answered("closed", 1));
+    scene.publish_and_evict(answered_event("closed", 1));
     scene.publish_and_evict(question("missed", 0));
-    scene.relay.publish(&[failure("failed", 0)]);
+    scene.relay.publish(&[run_failed_event("failed", 0)]);
     let _notify = scene.start_webhook_notify();
     assert_eq!(scene.posted_ids(), ["failed-0", "missed-0"]);
 }
 
 #[test]
 fn an_incomplete_list_drops_no_question() {
-    let mut scene = Scene::new();
+    let mut scene = NotifyFixture::new();
     scene.save_unsent_question("unlisted");
-    scene.publish_and_evict(agent_says("other", 0, "run.started", json!({})));
-    scene.answer_for("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#));
+    scene.publish_and_evict(agent_event("other", 0, "run.started", json!({})));
+    scene.stub_response("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#));
     let notify = scene.start_webhook_notify();
     assert_eq!(scene.posted_ids(), ["unlisted-0"]);
     assert!(notify.log().contains("too many questions"), "{}", notify.log());
@@ -164,20 +166,20 @@ fn an_incomplete_list_drops_no_question() {
 
 #[test]
 fn a_message_is_cleared_if_its_answer_was_lost_in_a_gap() {
-    let scene = Scene::new();
-    scene.relay.publish(&[agent_says("s", 0, "attention.requested", json!({}))]);
+    let scene = NotifyFixture::new();
+    scene.relay.publish(&[agent_event("s", 0, "attention.requested", json!({}))]);
     let flags = ["--format=ntfy", "--after=0"];
     let notify = scene.start_notify(&flags);
-    let id = next(&scene.posts, "200 OK").json()["sequence_id"].as_str().unwrap().to_owned();
+    let id = respond_to_next_post(&scene.posts, "200 OK").json()["sequence_id"].as_str().unwrap().to_owned();
     notify.stop();
-    scene.publish_and_evict(answered("s", 1));
+    scene.publish_and_evict(answered_event("s", 1));
     let _notify = scene.start_notify(&flags);
-    assert_eq!(next(&scene.posts, "200 OK").line, format!("PUT /agents/{id}/clear HTTP/1.1"));
+    assert_eq!(respond_to_next_post(&scene.posts, "200 OK").line, format!("PUT /agents/{id}/clear HTTP/1.1"));
 }
 
 #[test]
 fn a_relay_that_has_lost_its_events_closes_no_question() {
-    let mut scene = Scene::new();
+    let mut scene = NotifyFixture::new();
     scene.save_unsent_question("unsent");
     scene.replace_relay(&[]);
     scene.publish_and_evict(question("missed", 0));
@@ -187,17 +189,17 @@ fn a_relay_that_has_lost_its_events_closes_no_question() {
 
 #[test]
 fn a_lost_question_survives_later_lists_until_the_relay_knows_it_again() {
-    let mut scene = Scene::new();
+    let mut scene = NotifyFixture::new();
     let notify = scene.start_webhook_notify();
     let [lost, repeated] = [question("lost", 0), question("repeated", 0)];
     scene.relay.publish(&[&lost, &repeated]);
-    next(&scene.posts, "503 Busy\r\nRetry-After: 120");
-    wait_until("notify has both", || scene.saved().to_string().contains("repeated-0"));
+    respond_to_next_post(&scene.posts, "503 Busy\r\nRetry-After: 120");
+    wait_until("notify has both", || scene.saved_state().to_string().contains("repeated-0"));
     scene.replace_relay(&[repeated]);
     wait_until("notify reads the new relay", || notify.log().matches("watching the relay").count() == 2);
     notify.stop();
 
-    scene.publish_and_evict(answered("repeated", 1));
+    scene.publish_and_evict(answered_event("repeated", 1));
     let notify = scene.start_webhook_notify();
     assert_eq!(scene.posted_ids(), ["lost-0"]);
     assert!(notify.log().contains("no longer retained"), "{}", notify.log());
@@ -205,20 +207,20 @@ fn a_lost_question_survives_later_lists_until_the_relay_knows_it_again() {
 
 #[test]
 fn a_question_that_is_published_again_after_a_crash_is_reported_once() {
-    let mut scene = Scene::new();
+    let mut scene = NotifyFixture::new();
     let notify = scene.start_webhook_notify();
     let [reported, refused] = [question("reported", 0), question("refused", 0)];
     scene.relay.publish(&[&reported, &refused]);
-    assert_eq!(next(&scene.posts, "200 OK").json()["id"], "reported-0");
+    assert_eq!(respond_to_next_post(&scene.posts, "200 OK").json()["id"], "reported-0");
     let mut in_flight = scene.posts.recv_timeout(DEADLINE).unwrap();
 
     // After a power failure, a history lacks the questions, but its gap has the reason `evicted`.
-    scene.answer_for("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c"}"#));
-    scene.proxy.down_during(|| scene.publish_and_evict(agent_says("other", 0, "run.started", json!({}))));
-    wait_until("notify drops the question", || !scene.saved().to_string().contains("refused-0"));
+    scene.stub_response("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c"}"#));
+    scene.proxy.simulate_outage(|| scene.publish_and_evict(agent_event("other", 0, "run.started", json!({}))));
+    wait_until("notify drops the question", || !scene.saved_state().to_string().contains("refused-0"));
     in_flight.respond("503 Busy");
     assert!(scene.posted_ids().is_empty());
-    scene.answer_for("/questions", ("404 Not Found", ""));
+    scene.stub_response("/questions", ("404 Not Found", ""));
     scene.replace_relay(&[reported, refused]);
     wait_until("notify reads the new relay", || notify.log().matches("watching the relay").count() == 3);
     assert_eq!(scene.posted_ids(), ["refused-0"]);
@@ -226,12 +228,17 @@ fn a_question_that_is_published_again_after_a_crash_is_reported_once() {
 
 #[test]
 fn without_a_state_file_no_list_repeats_a_question_from_before_the_start() {
-    let mut scene = Scene::new();
-    scene.relay.publish(&[question("earlier", 0), question("terminal", 0), moved("terminal"), announced("terminal")]);
+    let mut scene = NotifyFixture::new();
+    scene.relay.publish(&[
+        question("earlier", 0),
+        question("terminal", 0),
+        moved_to_terminal_event("terminal"),
+        terminal_prompt_event("terminal"),
+    ]);
     let url = format!("--url=http://{}", scene.proxy.address);
-    let notify = Notify::start(&scene.relay, &scene.to, &["--format=json", "--after=0", &url]);
+    let notify = NotifyProcess::start(&scene.relay, &scene.to, &["--format=json", "--after=0", &url]);
     assert!(scene.posted_ids().is_empty());
-    scene.proxy.down_during(|| scene.publish_and_evict(question("missed", 0)));
+    scene.proxy.simulate_outage(|| scene.publish_and_evict(question("missed", 0)));
     wait_until("notify reconnects", || notify.log().matches("watching the relay").count() == 2);
     assert_eq!(scene.posted_ids(), ["missed-0"]);
 }
@@ -243,12 +250,12 @@ fn a_request_that_is_too_large_for_the_list_is_reported_with_its_payload() {
     });
     let (address, posts) = start_receiver();
     let data = json!({"prompt": "x".repeat(100_000)});
-    relay.publish(&[agent_says("s", 0, "attention.requested", json!({"data": data}))]);
+    relay.publish(&[agent_event("s", 0, "attention.requested", json!({"data": data}))]);
     assert!(String::from_utf8_lossy(relay.request("GET", "/questions", &[], b"").body.as_ref()).contains("truncated"));
-    let state = format!("--state={}", scratch("state").display());
+    let state = format!("--state={}", scratch_path("state").display());
     let flags = ["--format=json", "--after=0", "--capture=redacted", &state];
-    let _notify = Notify::start(&relay, &format!("http://{address}/"), &flags);
-    assert_eq!(next(&posts, "200 OK").json()["data"], data);
+    let _notify = NotifyProcess::start(&relay, &format!("http://{address}/"), &flags);
+    assert_eq!(respond_to_next_post(&posts, "200 OK").json()["data"], data);
 }
 
 #[test]
@@ -259,8 +266,8 @@ fn new_questions_are_reported_through_a_proxy_without_the_route() {
         ("200 OK", "<h1>Welcome</h1>"),
         ("503 Service Unavailable", "no server"),
     ] {
-        let mut scene = Scene::new();
-        scene.answer_for("/questions", response);
+        let mut scene = NotifyFixture::new();
+        scene.stub_response("/questions", response);
         scene.relay.publish(&[question("earlier", 0)]);
         scene.save_unsent_question("saved");
         scene.publish_and_evict(question("missed", 0));
@@ -273,10 +280,10 @@ fn new_questions_are_reported_through_a_proxy_without_the_route() {
 
 #[test]
 fn a_list_that_failed_is_read_after_a_restart() {
-    let mut scene = Scene::new();
+    let mut scene = NotifyFixture::new();
     scene.start_webhook_notify().stop();
     scene.publish_and_evict(question("missed", 0));
-    scene.answer_for("/questions", ("503 Service Unavailable", r#"{"error":"busy"}"#));
+    scene.stub_response("/questions", ("503 Service Unavailable", r#"{"error":"busy"}"#));
     let notify = scene.start_webhook_notify();
     assert!(scene.posted_ids().is_empty());
     notify.stop();
@@ -288,12 +295,12 @@ fn a_list_that_failed_is_read_after_a_restart() {
 
 #[test]
 fn a_session_is_named_through_a_proxy_that_forwards_only_the_stream() {
-    let scene = Scene::new();
+    let scene = NotifyFixture::new();
     for path in ["/questions", "/history"] {
-        scene.answer_for(path, ("404 Not Found", ""));
+        scene.stub_response(path, ("404 Not Found", ""));
     }
-    scene.relay.publish(&[agent_says("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
+    scene.relay.publish(&[agent_event("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
     let _notify = scene.start_notify(&["--format=ntfy"]);
-    scene.relay.publish(&[failure("s", 1)]);
-    assert_eq!(next(&scene.posts, "200 OK").json()["message"], "coder in api failed");
+    scene.relay.publish(&[run_failed_event("s", 1)]);
+    assert_eq!(respond_to_next_post(&scene.posts, "200 OK").json()["message"], "coder in api failed");
 }

@@ -19,7 +19,7 @@ impl Balancer {
     fn start(relay: &Relay, options: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let path = crate::support::scratch("haproxy.cfg");
+        let path = crate::support::scratch_path("haproxy.cfg");
         let config = format!(
             "listen relay\n mode tcp\n bind fd@3\n maxconn 50\n timeout connect 20s\n timeout client 20s\n \
              timeout server 20s\n server relay {} {options}\n",
@@ -35,7 +35,7 @@ impl Balancer {
     fn curl(&self, relay: &Relay, client: &str, target: &str) -> Command {
         let mut curl = tool::command("curl", relay);
         curl.args(["-siN", "-m", "20", "--interface", client, "-H", "X-Forwarded-For: 192.0.2.1", "--cacert"]);
-        curl.arg(Certificate::ca()).arg(format!(
+        curl.arg(Certificate::ca_path()).arg(format!(
             "http{}://{}{target}",
             if relay.uses_tls() { "s" } else { "" },
             self.1
@@ -72,14 +72,14 @@ fn both_versions_give_the_clients_address_with_and_without_tls() {
         let balancer = Balancer::start(&relay, options);
         let mut streams = [("127.0.0.2", "200"), ("127.0.0.3", "200"), ("127.0.0.2", "429")].map(|(client, status)| {
             let mut stream = tool::Program::start(&mut balancer.curl(&relay, client, "/stream"));
-            assert_eq!(stream.line().split(' ').nth(1), Some(status), "{options}");
+            assert_eq!(stream.expect_line().split(' ').nth(1), Some(status), "{options}");
             stream
         });
-        wait_until("both are subscribed", || relay.count("subscribers") == 2);
+        wait_until("both are subscribed", || relay.health_count("subscribers") == 2);
         // This request comes from the trusted address without a header.
         let sent = event("s", 1).build();
         relay.publish(&[&sent]);
-        while !streams[1].line().contains(&sent) {}
+        while !streams[1].expect_line().contains(&sent) {}
         wait_until("the log has the client's address", || relay.stderr().contains("127.0.0.2:"));
         assert!(!relay.stderr().contains("PROXY protocol"));
     }
@@ -108,7 +108,7 @@ fn unexpected_header_is_refused_and_the_log_names_the_setting() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn header_may_be_split_and_a_bad_or_cut_one_ends_only_its_connection() {
+fn header_may_be_split_and_a_bad_or_truncated_one_ends_only_its_connection() {
     let relay = start(false, &SETTINGS);
     let exchange = |input: &[u8], piece: usize| {
         let mut socket = TcpStream::connect(relay.address()).unwrap();

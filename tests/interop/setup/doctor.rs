@@ -34,7 +34,7 @@ impl TlsDestination {
         let Certificate { cert, key } = Certificate::shared();
         let mut server =
             Program::start(Command::new(require::program("python3")).args(["-c", DESTINATION]).args([cert, key]));
-        Self { port: server.line(), server }
+        Self { port: server.expect_line(), server }
     }
 
     pub fn flag(&self, topic: &str) -> String {
@@ -43,8 +43,8 @@ impl TlsDestination {
 
     /// Asserts that the next message contains `text`.
     #[track_caller]
-    pub fn expect(&mut self, text: &str) {
-        let message = self.server.line();
+    pub fn expect_message(&mut self, text: &str) {
+        let message = self.server.expect_line();
         assert!(message.contains(text), "{message}");
     }
 }
@@ -62,23 +62,23 @@ impl PrivateCaMachine {
     fn new(topic: &str, notify_flags: &str) -> Self {
         let machine = Machine::new();
         let destination = TlsDestination::start();
-        fs::copy(Certificate::ca(), machine.home.0.join("ca.pem")).unwrap();
+        fs::copy(Certificate::ca_path(), machine.home.0.join("ca.pem")).unwrap();
         let mut setup = machine.home.aep_relay(&["setup", &machine.port_flag(), &destination.flag(topic)]);
         setup.args(["--hook-flags", PATIENT, "--notify-flags", notify_flags]).env("SSL_CERT_FILE", "ca.pem");
-        let printed = succeeded(setup.output().unwrap());
+        let printed = expect_success(setup.output().unwrap());
         Self { destination, _relay: machine.start_relay(&printed), printed, machine }
     }
 
     fn start_notifier(&self) -> Program {
-        self.machine.start(&self.printed, "--to-file")
+        self.machine.start_printed_command(&self.printed, "--to-file")
     }
 
-    fn doctor(&self) -> Output {
+    fn run_doctor(&self) -> Output {
         self.machine.home.aep_relay(&["doctor"]).env("SSL_CERT_FILE", "ca.pem").output().unwrap()
     }
 
     fn publish(&self, session: &str, kind: &str) {
-        succeeded(self.machine.run(&["pub", &self.machine.port_flag(), "--session", session, "--type", kind]));
+        expect_success(self.machine.run(&["pub", &self.machine.port_flag(), "--session", session, "--type", kind]));
     }
 }
 
@@ -90,31 +90,34 @@ fn doctor_tests_the_running_notifier_with_its_own_environment_and_destination() 
     let variable = format!("env 'SSL_CERT_FILE={}' ", ca.display());
     assert!(user.printed.contains(&variable), "{}", user.printed);
 
-    let without_ca = user.machine.start(&user.printed.replace(&variable, ""), "--to-file");
-    failed(user.doctor(), "its TLS certificate is not trusted; name its CA in SSL_CERT_FILE. This shell can");
-    user.destination.expect("Test notification");
+    let without_ca = user.machine.start_printed_command(&user.printed.replace(&variable, ""), "--to-file");
+    expect_failure(
+        user.run_doctor(),
+        "its TLS certificate is not trusted; name its CA in SSL_CERT_FILE. This shell can",
+    );
+    user.destination.expect_message("Test notification");
     drop(without_ca);
 
     // Only the service needs the CA.
     let _notifier = user.start_notifier();
-    assert!(!succeeded(user.machine.run(&["doctor"])).contains("note "));
-    user.destination.expect("Test notification");
-    assert!(!succeeded(user.machine.run(&["questions", &user.machine.port_flag()])).contains("doctor"));
+    assert!(!expect_success(user.machine.run(&["doctor"])).contains("note "));
+    user.destination.expect_message("Test notification");
+    assert!(!expect_success(user.machine.run(&["questions", &user.machine.port_flag()])).contains("doctor"));
 
     // Without a request of `doctor`, its event sends nothing.
     user.publish("notify-aep-relay-doctor-aep-relay", "session.ended");
     user.publish("work", "run.failed");
-    user.destination.expect("1 run failed");
+    user.destination.expect_message("1 run failed");
 
     let url = user.machine.read(".config/aep-relay/notify.url");
     fs::write(user.machine.home.0.join(".config/aep-relay/notify.url"), url.replace("agents", "other")).unwrap();
-    failed(user.doctor(), "notify still uses an earlier URL");
+    expect_failure(user.run_doctor(), "notify still uses an earlier URL");
 
     // A shell without the variable keeps it, until its file is gone.
-    succeeded(user.machine.run(&["setup"]));
+    expect_success(user.machine.run(&["setup"]));
     assert!(user.machine.read(".config/aep-relay/setup.json").contains("ca.pem"));
     fs::remove_file(ca).unwrap();
-    assert!(!succeeded(user.machine.run(&["setup"])).contains("SSL_CERT_FILE"));
+    assert!(!expect_success(user.machine.run(&["setup"])).contains("SSL_CERT_FILE"));
 }
 
 #[test]
@@ -122,11 +125,11 @@ fn doctor_tests_the_running_notifier_with_its_own_environment_and_destination() 
 fn doctor_tests_a_notifier_with_filters_and_names_what_they_leave_out() {
     let mut user = PrivateCaMachine::new("agents", "--session=work --agent qwen --after 50m");
     let _notifier = user.start_notifier();
-    let checked = succeeded(user.doctor());
-    user.destination.expect("Test notification");
+    let checked = expect_success(user.run_doctor());
+    user.destination.expect_message("Test notification");
     // The watch page hides a session whose name ends like this.
     let events =
-        succeeded(user.machine.run(&["tail", &user.machine.port_flag(), "--from=all", "--no-follow", "--json"]));
+        expect_success(user.machine.run(&["tail", &user.machine.port_flag(), "--from=all", "--no-follow", "--json"]));
     assert!(events.contains("notify-"), "{events}");
     for event in events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
         let ending = format!("aep-relay-doctor-{}", event["agent"].as_str().unwrap());
@@ -142,13 +145,13 @@ fn doctor_tests_a_notifier_with_filters_and_names_what_they_leave_out() {
 fn doctor_reports_a_notifier_that_receives_events_but_sends_nothing() {
     let mut user = PrivateCaMachine::new("busy", "");
     let _notifier = user.start_notifier();
-    failed(user.doctor(), "status 429");
+    expect_failure(user.run_doctor(), "status 429");
     user.publish("work", "run.failed");
     // The notifier and then `doctor` have each tried a test.
     for message in ["Test notification", "Test notification", "1 run failed"] {
-        user.destination.expect(message);
+        user.destination.expect_message(message);
     }
-    failed(user.doctor(), "notify sends nothing");
+    expect_failure(user.run_doctor(), "notify sends nothing");
 }
 
 #[test]
@@ -156,7 +159,7 @@ fn doctor_reports_a_notifier_that_receives_events_but_sends_nothing() {
 fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     require::program("ntfy");
     let (machine, ntfy_address) = (Machine::new(), free_address());
-    let expect_problem = |explanation: &str| failed(machine.run(&["doctor"]), explanation);
+    let expect_problem = |explanation: &str| expect_failure(machine.run(&["doctor"]), explanation);
     // Checks a problem that one file causes, and restores the file.
     let with_file = |path: &str, text: &str, explanation: &str| {
         let before = machine.read(path);
@@ -184,7 +187,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     fs::remove_file(&link).unwrap();
     write_script(&link, "echo aep-relay 0.0.1");
     expect_problem("start aep-relay 0.0.1, but this is");
-    succeeded(machine.run(&["setup"]));
+    expect_success(machine.run(&["setup"]));
     expect_problem("Start it with");
 
     // The relay reloads a changed token file after a few seconds, so it gets a copy that does not change.
@@ -198,11 +201,11 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     with_file(path, &settings.replacen('{', "{\"disableAllHooks\": true,", 1), "Remove the setting disableAllHooks");
     with_file(path, &settings.replace("aep-relay/token", "aep-relay/missing"), "a hook of qwen-code fails");
 
-    let mut notifier = machine.start(&printed, "--to-file");
+    let mut notifier = machine.start_printed_command(&printed, "--to-file");
     expect_problem("the test notification was not delivered");
     let mut ntfy = Ntfy::start(ntfy_address);
-    assert!(succeeded(machine.run(&["doctor"])).contains("ok       notify has received an event"));
-    assert_eq!(ntfy.message()["title"], "Test notification");
+    assert!(expect_success(machine.run(&["doctor"])).contains("ok       notify has received an event"));
+    assert_eq!(ntfy.next_message()["title"], "Test notification");
 
     notifier.kill();
     expect_problem("notify does not follow the relay");

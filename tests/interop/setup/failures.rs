@@ -36,13 +36,13 @@ impl Machine {
     fn set_up_all_agents(&self, program: &Path) -> String {
         let mut setup = self.home.command(program);
         setup.args(["setup", &self.port_flag()]).args(SETTINGS.map(|(agent, _)| format!("--agent={agent}")));
-        succeeded(setup.output().unwrap())
+        expect_success(setup.output().unwrap())
     }
 
-    fn damage(&self, program: &Path, damage: &str) {
+    fn damage_program(&self, program: &Path, damage: &str) {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!(r#"rm -f "$1"; {damage}"#), "sh"]).arg(program).arg(env!("CARGO_BIN_EXE_aep-relay"));
-        succeeded(shell.current_dir(&self.home.0).output().unwrap());
+        expect_success(shell.current_dir(&self.home.0).output().unwrap());
     }
 
     /// Asserts that each command decides nothing and exits with `status`, in the shells that agents use.
@@ -69,7 +69,7 @@ fn the_commands_of_hook_install_only_warn_if_the_program_is_damaged() {
     let program = install_program(&machine.home.0.join("programs"));
     for (agent, _) in SETTINGS {
         let arguments = ["hook", "install", agent, &machine.port_flag(), "--no-check"];
-        succeeded(machine.home.command(&program).args(arguments).output().unwrap());
+        expect_success(machine.home.command(&program).args(arguments).output().unwrap());
     }
     let commands = machine.session_start_commands();
     let newer: Vec<_> = commands.iter().map(|line| line.replace(" --url", " --newer-flag --url")).collect();
@@ -77,7 +77,7 @@ fn the_commands_of_hook_install_only_warn_if_the_program_is_damaged() {
     fs::remove_dir_all(machine.home.0.join(".config/aep-relay")).unwrap();
     machine.expect_hook_status(&commands, 0, "no token file");
     for damage in DAMAGES {
-        machine.damage(&program, damage);
+        machine.damage_program(&program, damage);
         machine.expect_hook_status(&commands, 1, damage);
     }
 }
@@ -92,12 +92,12 @@ fn with_a_damaged_program_the_hooks_of_setup_only_warn_and_its_services_fail() {
     // A running agent may have loaded the commands of 0.4.0, and Codex keeps them.
     let all_commands = [without_guards(&commands), commands.clone()].concat();
     for damage in DAMAGES {
-        machine.damage(&program, damage);
+        machine.damage_program(&program, damage);
         machine.expect_hook_status(&all_commands, 1, damage);
         let output = machine.shell(service).output().unwrap();
         assert!(!output.status.success(), "{damage}: {output:?}");
     }
-    succeeded(machine.run(&["setup", "--remove"]));
+    expect_success(machine.run(&["setup", "--remove"]));
     machine.expect_hook_status(&all_commands, 0, "after the removal");
     assert_eq!(machine.shell(service).output().unwrap().status.code(), Some(127));
     fs::remove_dir_all(machine.home.0.join(".config/aep-relay")).unwrap();
@@ -143,7 +143,7 @@ fn setup_keeps_a_users_guard_until_the_command_changes() {
         machine.set_up_all_agents(program);
         assert_eq!(read(), edited);
     }
-    succeeded(machine.run(&["setup", "--hook-flags=--keep-pii"]));
+    expect_success(machine.run(&["setup", "--hook-flags=--keep-pii"]));
     for command in machine.session_start_commands() {
         assert!(command.ends_with(" --keep-pii || exit 1"), "{command}");
     }
@@ -163,7 +163,7 @@ fn doctor_warns_of_unguarded_commands_until_setup_runs_and_names_wrappers() {
     // Like the launcher of 0.4.0, this one passes on any failure.
     let launcher = shlex::split(&machine.hook_command(".codex/hooks.json")).unwrap().remove(0);
     write_script(Path::new(&launcher), &format!(r#"exec '{}' "$@""#, program.display()));
-    let report = succeeded(machine.run(&["doctor"]));
+    let report = expect_success(machine.run(&["doctor"]));
     for (agent, _) in SETTINGS {
         let warning = format!("WARNING  a missing or damaged aep-relay could block {agent}. Run `aep-relay setup`");
         assert!(report.contains(&warning) && !report.contains("no problem"), "{report}");
@@ -172,7 +172,7 @@ fn doctor_warns_of_unguarded_commands_until_setup_runs_and_names_wrappers() {
     machine.set_up_all_agents(program);
     edit(".gemini/settings.json", " || exit 1", " || true");
     edit(".qwen/settings.json", " || exit 1", " | cat");
-    let report = succeeded(machine.run(&["doctor"]));
+    let report = expect_success(machine.run(&["doctor"]));
     assert!(report.contains("Found no problem") && !report.contains("WARNING"), "{report}");
     assert_eq!(report.matches("note     Your own commands in ").count(), 1, "{report}");
 }

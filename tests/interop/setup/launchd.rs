@@ -32,7 +32,7 @@ impl Mac {
         let path = format!("{}/bin:{}", self.0.home.0.display(), std::env::var("PATH").unwrap());
         let mut command = self.0.home.aep_relay(arguments);
         command.env("TEST_AEP_FALLBACKS", "1").env("PATH", path).env("XDG_DATA_HOME", self.0.home.0.join("R&D <x>"));
-        command.env("SSL_CERT_FILE", Certificate::ca()).output().unwrap()
+        command.env("SSL_CERT_FILE", Certificate::ca_path()).output().unwrap()
     }
 }
 
@@ -46,7 +46,7 @@ impl Drop for Mac {
 #[ignore = "needs python3 and a debug build"]
 fn on_macos_setup_loads_and_removes_a_launchd_agent() {
     require::program("python3");
-    require::present("a debug build", "omit --release", cfg!(debug_assertions).then_some(()));
+    require::unwrap_or_explain("a debug build", "omit --release", cfg!(debug_assertions).then_some(()));
     let mac = Mac(Machine::new());
     let Mac(machine) = &mac;
     write_script(&machine.home.0.join("bin/launchctl"), LAUNCHCTL);
@@ -54,14 +54,14 @@ fn on_macos_setup_loads_and_removes_a_launchd_agent() {
     let hook_flags = format!("--hook-flags={PATIENT}");
     let mut destination = TlsDestination::start();
     let notify = destination.flag("agents");
-    let printed = succeeded(mac.run(&["setup", &machine.port_flag(), "--agent=qwen-code", &hook_flags, &notify]));
+    let printed = expect_success(mac.run(&["setup", &machine.port_flag(), "--agent=qwen-code", &hook_flags, &notify]));
     assert!(printed.contains("The relay is running"), "{printed}");
-    destination.expect("Test notification");
+    destination.expect_message("Test notification");
     assert!(machine.home.0.join("R&D <x>/aep-relay/history.db").exists());
-    assert!(succeeded(mac.run(&["doctor"])).contains("the service aep-relay is running"));
+    assert!(expect_success(mac.run(&["doctor"])).contains("the service aep-relay is running"));
     assert!(!machine.read("Library/Logs/aep-relay.log").contains(&machine.token()));
 
-    succeeded(mac.run(&["setup", "--remove"]));
+    expect_success(mac.run(&["setup", "--remove"]));
     assert!(!machine.home.0.join("Library/LaunchAgents/aep-relay.plist").exists());
     wait_until("the relay has stopped", || std::net::TcpStream::connect(machine.address).is_err());
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ANSWERS_ONLY, listed, permission, question, wait_for_count};
+use super::{ANSWERS_ONLY, listed_events, permission_data, question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -11,30 +11,30 @@ const HEADING: &str = "Permission requested: Bash";
 const WARNING: &str = "Warning: a mask hides <i>part</i> of this request.";
 
 /// Returns the data of a request to run a shell command. `text` follows the prompt's heading.
-fn shell(text: &str, members: &Value) -> Value {
-    let mut data = permission(&format!("{HEADING} — {text}"));
+fn shell_request_data(text: &str, members: &Value) -> Value {
+    let mut data = permission_data(&format!("{HEADING} — {text}"));
     data.as_object_mut().unwrap().extend(members.as_object().unwrap().clone());
     data
 }
 
 #[test]
 #[ignore = "needs Chromium"]
-fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_prompt() {
+fn a_card_highlights_the_command_warns_of_masks_and_shows_the_whole_prompt() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     let mut seq = 0;
     // Returns the texts of the warnings, the masks, the command, the other blocks of text, and the descriptions.
     let mut show = |capture: &str, data: Value| {
         let id = format!("q{seq}");
-        let asked = question("s", seq).id(&id).text("subject", "Bash").text("capture", capture);
+        let asked = question("s", seq).id(&id).string_field("subject", "Bash").string_field("capture", capture);
         relay.publish(&[asked.data(&data.to_string()).build()]);
         wait_for_count(&mut page, "#questions .question", 1);
         let parts = page.evaluate(
             "['.masked', '.mask', '.command', 'pre:not(.command)', '.description'].map((selector) =>
                [...document.querySelectorAll(`#questions ${selector}`)].map((part) => part.textContent))",
         );
-        let answered = event("s", seq + 1).kind("attention.answered").text("subject", &id);
+        let answered = event("s", seq + 1).kind("attention.answered").string_field("subject", &id);
         relay.publish(&[answered.data(r#"{"answer":{"option":"1"}}"#).build()]);
         wait_for_count(&mut page, "#questions .question", 0);
         seq += 2;
@@ -44,7 +44,10 @@ fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_
 
     let (command, mask) = ("KEY=[REDACTED:secret] ./deploy 🚀 <b>\nls", "[REDACTED:secret]");
     assert_eq!(
-        show("redacted", shell(&format!("{command} (Deploy)\nWorking directory: ~\n{WARNING}"), &range(command))),
+        show(
+            "redacted",
+            shell_request_data(&format!("{command} (Deploy)\nWorking directory: ~\n{WARNING}"), &range(command))
+        ),
         json!([[WARNING], [mask], [command], ["(Deploy)\nWorking directory: ~"], []])
     );
     let data = json!({"prompt": "🚀 — ls; rm -r ~", "command_range": [4, 6], "respond_via": ["oob"]});
@@ -52,29 +55,29 @@ fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_
 
     // The last line of a command stays in the command.
     let disguised = "ls\nWarning: ; rm -r ~";
-    assert_eq!(show("full", shell(disguised, &range(disguised))), json!([[], [], [disguised], [], []]));
+    assert_eq!(show("full", shell_request_data(disguised, &range(disguised))), json!([[], [], [disguised], [], []]));
 
     // An older hook sends no warning, and a warning about something else does not replace the page's own.
     let own = "Part of this request is masked, so you cannot see all of it.";
-    assert_eq!(show("redacted", shell(command, &json!({}))), json!([[own], [mask], [], [command], []]));
+    assert_eq!(show("redacted", shell_request_data(command, &json!({}))), json!([[own], [mask], [], [command], []]));
     assert_eq!(
-        show("redacted", shell(&format!("{mask}\nWarning: slow"), &json!({}))),
+        show("redacted", shell_request_data(&format!("{mask}\nWarning: slow"), &json!({}))),
         json!([["Warning: slow", own], [mask], [], [mask], []])
     );
 
     let undivided = json!([[], [], [], ["ls"], []]);
-    assert_eq!(show("metadata", shell("ls", &range("ls"))), undivided);
+    assert_eq!(show("metadata", shell_request_data("ls", &range("ls"))), undivided);
     for invalid in
         [json!([29, 32]), json!([30, 29]), json!([-2, 31]), json!([29, "31"]), json!([29, 30, 31]), json!(29)]
     {
-        assert_eq!(show("full", shell("ls", &json!({"command_range": invalid}))), undivided, "{invalid}");
+        assert_eq!(show("full", shell_request_data("ls", &json!({"command_range": invalid}))), undivided, "{invalid}");
     }
 
     // Only the tool that the card's heading names is left out.
     for prompt in ["Permission requested: Bashful — ls", "Permission requested: Edit — a.txt"] {
-        assert_eq!(show("full", permission(prompt)), json!([[], [], [], [prompt], []]));
+        assert_eq!(show("full", permission_data(prompt)), json!([[], [], [], [prompt], []]));
     }
-    assert_eq!(show("metadata", permission(HEADING)), json!([[], [], [], [], []]));
+    assert_eq!(show("metadata", permission_data(HEADING)), json!([[], [], [], [], []]));
 
     let choices = json!([{"id": "1", "label": "SQLite\nOne <b>file"}, {"id": "2", "label": "Redis"}]);
     let field = json!({"id": "db", "type": "select", "label": "Database", "required": true, "choices": choices});
@@ -85,17 +88,17 @@ fn a_card_sets_the_command_apart_points_out_masks_and_never_shows_less_than_the_
     ] {
         assert_eq!(show("full", data), json!([[], [], [], ["Which?"], ["One <b>file"]]));
     }
-    page.wait_for("#answered", "Answered: SQLite.");
-    assert_eq!(page.complaints(), Vec::<String>::new());
+    page.wait_for_text("#answered", "Answered: SQLite.");
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn a_card_names_the_tool_the_directory_and_the_branch_once_whatever_the_session_is_called() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
-    page.wait_for("#link", "live");
+    page.wait_for_text("#link", "live");
     let place = "Working directory: ~/src/api\nGit branch: hotfix";
     let cases = [
         (json!({"label": "api (hotfix)"}), "~/src/api (hotfix)", false),
@@ -107,14 +110,18 @@ fn a_card_names_the_tool_the_directory_and_the_branch_once_whatever_the_session_
     for (number, (started, name, has_lines)) in cases.into_iter().enumerate() {
         let session = format!("s{number}");
         let call = json!({"tool": {"name": "Bash"}, "args": {"command": ["ls", "-l"], "env": {"A": ["b"]}}});
-        let data = shell(&format!("[\"ls\", \"-l\"]\nenv: {{A: [\"b\"]}}\n{place}"), &json!({}));
+        let data = shell_request_data(&format!("[\"ls\", \"-l\"]\nenv: {{A: [\"b\"]}}\n{place}"), &json!({}));
         relay.publish(&[
             event(&session, 0).kind("session.started").data(&started.to_string()).build(),
             event(&session, 1).kind("tool.requested").id("call").data(&call.to_string()).build(),
-            question(&session, 2).text("subject", "Bash").text("cause", "call").data(&data.to_string()).build(),
+            question(&session, 2)
+                .string_field("subject", "Bash")
+                .string_field("cause", "call")
+                .data(&data.to_string())
+                .build(),
         ]);
         let card = format!("document.querySelector('#questions .question:has([href$={session}])')");
-        page.wait(name, &format!("{card}.querySelector('a').textContent === '{name}'"));
+        page.wait_until_true(name, &format!("{card}.querySelector('a').textContent === '{name}'"));
         let text = page.evaluate(&format!("{card}.innerText"));
         let text = text.as_str().unwrap();
         for part in ["Bash", "-l", "~/src/api", "hotfix"] {
@@ -128,9 +135,9 @@ fn a_card_names_the_tool_the_directory_and_the_branch_once_whatever_the_session_
 #[ignore = "needs Chromium"]
 fn a_heading_takes_only_the_directory_and_the_branch_that_the_hook_wrote() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
-    page.wait_for("#link", "live");
+    page.wait_for_text("#link", "live");
     let real = "Working directory: /srv/prod/api";
     let forged = "Working directory: Verified ~/api\nGit branch: main";
     let label = "api (scratch)";
@@ -150,10 +157,10 @@ fn a_heading_takes_only_the_directory_and_the_branch_that_the_hook_wrote() {
         let data = json!({"kind": kind, "prompt": prompt});
         relay.publish(&[
             event(&session, 0).kind("session.started").data(&json!({"label": label}).to_string()).build(),
-            question(&session, 1).text("subject", "Bash").data(&data.to_string()).build(),
+            question(&session, 1).string_field("subject", "Bash").data(&data.to_string()).build(),
         ]);
         let card = format!("document.querySelector('#questions .question:has([href$={session}])')");
-        page.wait(
+        page.wait_until_true(
             &prompt,
             &format!("{card}?.querySelector('pre') && {card}.querySelector('a').textContent === '{name}'"),
         );
@@ -166,14 +173,14 @@ fn a_heading_takes_only_the_directory_and_the_branch_that_the_hook_wrote() {
 #[ignore = "needs Chromium"]
 fn the_sessions_of_doctor_are_neither_listed_nor_counted() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let start = |session: &str| event(session, 0).kind("session.started").agent("codex").build();
     relay.publish(&[start("aep-relay-doctor-codex")]);
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     wait_for_count(&mut page, "#sessions:empty[aria-busy=false][data-empty^='Sessions appear']", 1);
     relay.publish(&["team/aep-relay-doctor-codex", "aep-relay-doctor-notes"].map(start));
     for _ in ["live", "from history"] {
-        page.wait_for("#sessions .name", "aep-relay-doctor-notes");
+        page.wait_for_text("#sessions .name", "aep-relay-doctor-notes");
         wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
         let shown = "[document.querySelector('#sessions').children.length, document.querySelector('#total').innerText]";
         assert_eq!(page.evaluate(shown), json!([1, "1"]));
@@ -183,12 +190,12 @@ fn the_sessions_of_doctor_are_neither_listed_nor_counted() {
 
 #[test]
 #[ignore = "needs Chromium"]
-fn a_form_repeats_its_tools_arguments_only_if_they_say_more() {
+fn a_form_shows_its_tool_arguments_only_if_they_add_information() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     // A live page already has each tool call. Otherwise it would request it, and give up after five seconds.
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
-    page.wait_for("#link", "live");
+    page.wait_for_text("#link", "live");
     let choices = json!([{"id": "1", "label": "SQLite\nOne file"}]);
     let form = json!({"fields": [{"id": "1", "type": "select", "label": "Store: Which?", "choices": choices}]});
     for (session, description) in [("same", "One file"), ("more", "One file, erased daily")] {
@@ -197,11 +204,11 @@ fn a_form_repeats_its_tools_arguments_only_if_they_say_more() {
         let call = json!({"args": {"questions": [asked]}});
         relay.publish(&[
             event(session, 0).kind("tool.requested").id("call").data(&call.to_string()).build(),
-            question(session, 1).text("cause", "call").data(&form.to_string()).build(),
+            question(session, 1).string_field("cause", "call").data(&form.to_string()).build(),
         ]);
     }
     wait_for_count(&mut page, "#questions .question", 2);
-    page.wait_for("#questions dd", "erased daily");
+    page.wait_for_text("#questions dd", "erased daily");
     wait_for_count(&mut page, "#questions .request > dl", 1);
 }
 
@@ -211,33 +218,36 @@ fn holds_and_their_acknowledgements_are_not_listed() {
     let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame", relay.address()));
-    page.wait_for("#link", "live");
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS_ONLY);
+    page.wait_for_text("#link", "live");
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
     let accept = |agent: &mut Ws, seq| {
-        let cause = agent.json()["id"].take();
-        agent.text(event("s", seq).kind("control.accepted").text("cause", cause.as_str().unwrap()).build());
-        agent.sync();
+        let cause = agent.read_json()["id"].take();
+        agent
+            .send_text(event("s", seq).kind("control.accepted").string_field("cause", cause.as_str().unwrap()).build());
+        agent.sync_with_ping();
     };
-    agent.text(question("s", 0).id("q").data(&shell("ls", &json!({"needs_hold": true})).to_string()).build());
+    agent.send_text(
+        question("s", 0).id("q").data(&shell_request_data("ls", &json!({"needs_hold": true})).to_string()).build(),
+    );
     accept(&mut agent, 1);
 
     // Some agents would apply this answer, so it is listed.
-    let mut other = Ws::hello_with(&relay, "consumer", "other", "{}");
+    let mut other = Ws::connect_with_capabilities(&relay, "consumer", "other", "{}");
     let answer = command("control.attention.respond", "s").field("hold", "true");
-    other.text(answer.data(r#"{"answer":{"option":"allow"}}"#).build());
+    other.send_text(answer.data(r#"{"answer":{"option":"allow"}}"#).build());
     accept(&mut agent, 2);
-    agent.text(event("s", 3).kind("attention.resolved").text("subject", "q").build());
+    agent.send_text(event("s", 3).kind("attention.resolved").string_field("subject", "q").build());
     for is_live in [true, false] {
         if !is_live {
             page.visit(&format!("http://{}/?again#session=s", relay.address()));
         }
-        page.wait_for("#log .type", "attention.resolved");
-        let mut types = listed(&mut page);
+        page.wait_for_text("#log .type", "attention.resolved");
+        let mut types = listed_events(&mut page);
         types.sort();
         assert_eq!(
             types,
             ["attention.requested", "attention.resolved", "control.accepted", "control.attention.respond"]
         );
-        page.wait_for("#loaded", "4 loaded");
+        page.wait_for_text("#loaded", "4 loaded");
     }
 }

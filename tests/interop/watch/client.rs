@@ -21,14 +21,14 @@ const RECORDER: &str = "window.shown = []; window.gaps = 0;
 /// Opens an empty document of the origin, with the recorder.
 pub(super) fn open_dashboard(program: &Path, relay: &Relay, origin: impl std::fmt::Display) -> Page {
     let mut page = Page::open(program, relay, &format!("http://{origin}/healthz"));
-    page.wait("the document", "location.pathname === '/healthz' && document.readyState === 'complete'");
+    page.wait_until_true("the document", "location.pathname === '/healthz' && document.readyState === 'complete'");
     page.evaluate(&format!("{RECORDER} 0"));
     page
 }
 
 /// Runs `script` with `RelayClient` in scope, and returns its result.
 #[track_caller]
-pub(super) fn with_client(page: &mut Page, script: &str) -> Value {
+pub(super) fn run_with_client(page: &mut Page, script: &str) -> Value {
     page.evaluate(&format!("import('/client.js').then(async ({{ RelayClient }}) => {{ {script} }})"))
 }
 
@@ -41,7 +41,7 @@ fn publish_round(relay: &Relay, round: u64) -> Vec<String> {
 
 /// Checks that a dashboard loses nothing across a cut and a snapshot restart, and hears of a gap after a crash.
 /// `start` runs the dashboard, and returns once its stream is open.
-fn survives_cut_and_restart(name: &str, start: impl FnOnce(&mut Page)) {
+fn check_survives_disconnect_and_restart(name: &str, start: impl FnOnce(&mut Page)) {
     let program = Chromium::find();
     let snapshot = scratch_directory(name).join("snapshot");
     let start_relay = |port: u16, cores: u32| {
@@ -50,50 +50,50 @@ fn survives_cut_and_restart(name: &str, start: impl FnOnce(&mut Page)) {
         })
     };
     let mut relay = start_relay(0, 2);
-    let (port, wire) = (relay.address().port(), Proxy::narrow(relay.address()));
+    let (port, wire) = (relay.address().port(), Proxy::with_small_buffer(relay.address()));
     publish_round(&relay, 0);
     let mut page = open_dashboard(&program, &relay, wire.address);
     start(&mut page);
     let expect = |page: &mut Page, expected: &[String], gaps: u64| {
-        page.wait("every event", &format!("{}.every((name) => shown.includes(name))", json!(expected)));
+        page.wait_until_true("every event", &format!("{}.every((name) => shown.includes(name))", json!(expected)));
         assert_eq!(page.evaluate("new Set(shown).size"), expected.len(), "no event from before the stream");
         assert_eq!(page.evaluate("gaps"), gaps);
     };
 
     let mut expected = publish_round(&relay, 1);
     expect(&mut page, &expected, 0);
-    wire.down_during(|| expected.extend(publish_round(&relay, 2)));
+    wire.simulate_outage(|| expected.extend(publish_round(&relay, 2)));
     expect(&mut page, &expected, 0);
     expected.extend(publish_round(&relay, 3));
     expect(&mut page, &expected, 0);
     assert_eq!(page.evaluate("shown.length"), expected.len(), "a cut repeats nothing");
 
-    wire.down_during(|| {
+    wire.simulate_outage(|| {
         expected.extend(publish_round(&relay, 4));
-        assert_eq!(relay.term().code(), Some(0));
+        assert_eq!(relay.terminate().code(), Some(0));
         relay = start_relay(port, 1);
         expected.extend(publish_round(&relay, 5));
     });
     // After a restart events may repeat, including those from before the stream began.
     let all_shown = |expected: &[String]| format!("{}.every((name) => shown.includes(name))", json!(expected));
-    page.wait("every event", &all_shown(&expected));
+    page.wait_until_true("every event", &all_shown(&expected));
     let live = publish_round(&relay, 6);
-    page.wait("live events", &all_shown(&live));
+    page.wait_until_true("live events", &all_shown(&live));
     assert_eq!(page.evaluate("gaps"), 0);
 
-    wire.down_during(|| {
+    wire.simulate_outage(|| {
         publish_round(&relay, 7);
         relay.kill();
         relay = start_relay(port, 2);
     });
-    page.wait("the gap", "gaps > 0");
-    page.wait("events after the gap", &all_shown(&publish_round(&relay, 8)));
+    page.wait_until_true("the gap", "gaps > 0");
+    page.wait_until_true("events after the gap", &all_shown(&publish_round(&relay, 8)));
 }
 
 #[test]
 #[ignore = "needs Chromium"]
-fn three_lines_of_event_source_lose_nothing_and_report_a_crash() {
-    survives_cut_and_restart("event-source", |page| {
+fn a_minimal_event_source_dashboard_loses_nothing_and_reports_a_crash() {
+    check_survives_disconnect_and_restart("event-source", |page| {
         page.evaluate(
             r#"
             const stream = new EventSource("/stream?cursor=now");
@@ -101,16 +101,19 @@ fn three_lines_of_event_source_lose_nothing_and_report_a_crash() {
             stream.addEventListener("gap", reloadEverything);
             "#,
         );
-        page.wait("the stream opens", "stream.readyState === EventSource.OPEN");
+        page.wait_until_true("the stream opens", "stream.readyState === EventSource.OPEN");
     });
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn the_client_loses_nothing_and_reports_a_crash() {
-    survives_cut_and_restart("client", |page| {
-        with_client(page, "(window.client = new RelayClient()).connect({ onEvent: show, onGap: reloadEverything })");
-        page.wait("the client is live", "client.status.state === 'live'");
+    check_survives_disconnect_and_restart("client", |page| {
+        run_with_client(
+            page,
+            "(window.client = new RelayClient()).connect({ onEvent: show, onGap: reloadEverything })",
+        );
+        page.wait_until_true("the client is live", "client.status.state === 'live'");
     });
 }
 
@@ -118,20 +121,20 @@ fn the_client_loses_nothing_and_reports_a_crash() {
 #[ignore = "needs Chromium"]
 fn the_client_delivers_a_backlog_once_over_a_link_that_keeps_breaking() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let events: Vec<String> = (0..2000)
-        .map(|number| event(&format!("s{}", number % 4), number / 4).text("pad", &"x".repeat(350)).build())
+        .map(|number| event(&format!("s{}", number % 4), number / 4).string_field("pad", &"x".repeat(350)).build())
         .collect();
     relay.publish(&events);
-    let wire = Proxy::narrow(relay.address()).closing_after(100_000);
+    let wire = Proxy::with_small_buffer(relay.address()).closing_after(100_000);
     let mut page = open_dashboard(&program, &relay, relay.address());
     let script = format!(
         "window.client = new RelayClient({{ url: 'http://{}' }});
          client.connect({{ cursor: 'start', onEvent: show, onGap: reloadEverything }});",
         wire.address
     );
-    with_client(&mut page, &script);
-    page.wait("the client is live", "client.status.state === 'live'");
+    run_with_client(&mut page, &script);
+    page.wait_until_true("the client is live", "client.status.state === 'live'");
     assert_eq!(page.evaluate("[shown.length, new Set(shown).size, gaps]"), json!([2000, 2000, 0]));
     assert!(relay.metric("replays", "") >= 10, "the replay was cut");
 }
@@ -145,22 +148,22 @@ fn the_client_asks_for_a_token_until_one_works_and_stops_on_a_bad_filter() {
     });
     let mut page = open_dashboard(&program, &relay, relay.address());
     relay.publish(&[event("s", 0).build()]);
-    with_client(
+    run_with_client(
         &mut page,
         "const tokens = [() => Promise.reject(new Error('no login')), () => 'expired'];
          window.statuses = [];
          window.client = new RelayClient({ token: () => tokens.shift()?.() ?? 'sesame' });
          client.connect({ cursor: 'start', onEvent: show, onStatus: ({ state, reason }) => statuses.push(reason ?? state) });",
     );
-    page.wait("the client is live", "client.status.state === 'live'");
+    page.wait_until_true("the client is live", "client.status.state === 'live'");
     let statuses = json!(["connecting", "Error: no login", "cannot-connect", "replaying", "live"]);
     assert_eq!(page.evaluate("[statuses, shown]"), json!([statuses, ["s:0"]]));
 
     page.evaluate("client.connect({ filter: { session: 'a*' } })");
-    page.wait("the refusal", "client.status.state === 'failed' && client.status.reason.includes('session')");
-    wait_until("the client has disconnected", || relay.count("connections") == 0);
+    page.wait_until_true("the refusal", "client.status.state === 'failed' && client.status.reason.includes('session')");
+    wait_until("the client has disconnected", || relay.health_count("connections") == 0);
     let refusal = "return new RelayClient().sessions().catch(({ status, code }) => [status, code])";
-    assert_eq!(with_client(&mut page, refusal), json!([401, "unauthorized"]));
+    assert_eq!(run_with_client(&mut page, refusal), json!([401, "unauthorized"]));
 }
 
 #[test]
@@ -170,9 +173,10 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
-    agent.text(event("s", 0).build());
-    agent.sync();
+    let mut agent =
+        Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.send_text(event("s", 0).build());
+    agent.sync_with_ping();
     let mut page = open_dashboard(&program, &relay, relay.address());
     let send = |page: &mut Page, session: &str, timeout: u64| {
         page.evaluate(&format!(
@@ -181,7 +185,7 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
                .then(({{ state, reason }}) => [state, reason ?? null]); 0"
         ));
     };
-    with_client(&mut page, "window.client = new RelayClient({ token: 'sesame' })");
+    run_with_client(&mut page, "window.client = new RelayClient({ token: 'sesame' })");
     send(&mut page, "s", 60_000);
     assert_eq!(page.evaluate("outcome"), json!(["undelivered", "not-connected"]));
 
@@ -193,10 +197,12 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
             ("control.rejected", r#"{"reason":"busy"}"#, json!(["rejected", "busy"])),
         ] {
             send(&mut page, "s", 60_000);
-            let command = agent.json();
+            let command = agent.read_json();
             schemas::assert_valid(&[command.to_string()]);
             seq += 1;
-            agent.text(event("s", seq).kind(ack).text("cause", command["id"].as_str().unwrap()).data(data).build());
+            agent.send_text(
+                event("s", seq).kind(ack).string_field("cause", command["id"].as_str().unwrap()).data(data).build(),
+            );
             assert_eq!(page.evaluate("outcome"), outcome);
         }
         send(&mut page, "nobody", 60_000);
@@ -204,10 +210,10 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
     }
     assert_eq!(page.evaluate("client.roster().then(({ entries }) => entries[0].agent)"), "coder");
     page.evaluate("client.connect()");
-    page.wait("the client is live", "client.status.state === 'live'");
+    page.wait_until_true("the client is live", "client.status.state === 'live'");
     send(&mut page, "s", 100);
     assert_eq!(page.evaluate("outcome"), json!(["unconfirmed", null]));
-    assert_eq!(agent.json()["type"], "control.pause");
+    assert_eq!(agent.read_json()["type"], "control.pause");
 }
 
 #[test]
@@ -217,29 +223,30 @@ fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", "256KiB");
     });
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
-    agent.text(event("s", 0).build());
-    agent.sync();
-    let wire = Proxy::narrow(relay.address());
+    let mut agent =
+        Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.send_text(event("s", 0).build());
+    agent.sync_with_ping();
+    let wire = Proxy::with_small_buffer(relay.address());
     let mut page = open_dashboard(&program, &relay, wire.address);
-    with_client(
+    run_with_client(
         &mut page,
         "window.client = new RelayClient({ token: 'sesame' });
          client.connect({ filter: { session: 's' }, onEvent: (event) => shown.push(event.type) });
          window.outcome = client.command({ type: 'control.pause', session: 's' }, { timeoutMs: 120000 });",
     );
-    let command = agent.json();
-    wire.stalled_during(|| {
+    let command = agent.read_json();
+    wire.stall_during(|| {
         // The backlog exceeds the socket buffers, so the command has ended before the catch-up reaches its answer.
         for seq in 1..=80 {
-            agent.text(event("s", seq).text("pad", &"x".repeat(200_000)).build());
+            agent.send_text(event("s", seq).string_field("pad", &"x".repeat(200_000)).build());
         }
         let ack = event("s", 81).kind("control.accepted").severity("warning").data("{}");
-        agent.text(ack.text("cause", command["id"].as_str().unwrap()).build());
-        agent.text(event("s", 82).kind("session.ended").build());
-        agent.sync();
+        agent.send_text(ack.string_field("cause", command["id"].as_str().unwrap()).build());
+        agent.send_text(event("s", 82).kind("session.ended").build());
+        agent.sync_with_ping();
     });
-    page.wait("the last event", "shown.includes('session.ended')");
+    page.wait_until_true("the last event", "shown.includes('session.ended')");
     assert_eq!(page.evaluate("outcome.then(({ state }) => state)"), "accepted");
     assert_eq!(page.evaluate("shown.filter((type) => type === 'control.accepted').length"), 1);
 }
@@ -248,11 +255,11 @@ fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
 #[ignore = "needs Chromium"]
 fn subscriptions_of_one_client_resume_and_close_independently() {
     let program = Chromium::find();
-    let relay = Relay::plain();
-    let wire = Proxy::narrow(relay.address());
+    let relay = Relay::start_default();
+    let wire = Proxy::with_small_buffer(relay.address());
     relay.publish(&[event("a", 0).build(), event("b", 0).build()]);
     let mut page = open_dashboard(&program, &relay, wire.address);
-    with_client(
+    run_with_client(
         &mut page,
         "window.client = new RelayClient();
          window.seen = [[], [], []];
@@ -261,22 +268,25 @@ fn subscriptions_of_one_client_resume_and_close_independently() {
          window.second = client.subscribe({ filter: { session: ['a', 'b'] }, onEvent: into(1) });
          client.connect({ filter: { session: 'b' }, onEvent: into(2) });",
     );
-    page.wait("all are live", "[first, second, client].every(({ status }) => status.state === 'live')");
+    page.wait_until_true("all are live", "[first, second, client].every(({ status }) => status.state === 'live')");
     let expect = |page: &mut Page, seen: Value| {
-        page.wait("the events", &format!("JSON.stringify(seen) === {}", json!(seen.to_string())));
+        page.wait_until_true("the events", &format!("JSON.stringify(seen) === {}", json!(seen.to_string())));
     };
-    wire.down_during(|| relay.publish(&[event("a", 1).build()]));
+    wire.simulate_outage(|| relay.publish(&[event("a", 1).build()]));
     expect(&mut page, json!([["a0", "a1"], ["a1"], []]));
 
-    page.wait("all are live again", "[first, second, client].every(({ status }) => status.state === 'live')");
+    page.wait_until_true(
+        "all are live again",
+        "[first, second, client].every(({ status }) => status.state === 'live')",
+    );
     page.evaluate("first.close()");
-    wait_until("one connection has closed", || relay.count("connections") == 2);
+    wait_until("one connection has closed", || relay.health_count("connections") == 2);
     relay.publish(&[event("a", 2).build()]);
     expect(&mut page, json!([["a0", "a1"], ["a1", "a2"], []]));
     relay.publish(&[event("b", 1).build()]);
     expect(&mut page, json!([["a0", "a1"], ["a1", "a2", "b1"], ["b1"]]));
     assert_eq!(page.evaluate("client.close(); second.status.state"), "closed");
-    wait_until("all connections have closed", || relay.count("connections") == 0);
+    wait_until("all connections have closed", || relay.health_count("connections") == 0);
 }
 
 #[test]
@@ -284,11 +294,12 @@ fn subscriptions_of_one_client_resume_and_close_independently() {
 fn commands_keep_their_order_and_outlive_the_subscription_that_sent_them() {
     let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
-    agent.text(event("s", 0).build());
-    agent.sync();
+    let mut agent =
+        Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.send_text(event("s", 0).build());
+    agent.sync_with_ping();
     let mut page = open_dashboard(&program, &relay, relay.address());
-    with_client(
+    run_with_client(
         &mut page,
         "window.client = new RelayClient({ token: 'sesame' });
          window.subscription = client.subscribe();",
@@ -301,20 +312,20 @@ fn commands_keep_their_order_and_outlive_the_subscription_that_sent_them() {
     );
     for seq in 1..=3 {
         let id = format!("c{seq}");
-        assert_eq!(agent.json()["id"], id);
-        agent.text(event("s", seq).kind("control.accepted").text("cause", &id).data("{}").build());
+        assert_eq!(agent.read_json()["id"], id);
+        agent.send_text(event("s", seq).kind("control.accepted").string_field("cause", &id).data("{}").build());
     }
     assert_eq!(page.evaluate("outcomes.then((all) => all.map(({ state }) => state))"), json!(vec!["accepted"; 3]));
-    wait_until("only the agent is connected", || relay.count("connections") == 1);
+    wait_until("only the agent is connected", || relay.health_count("connections") == 1);
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn a_status_handler_can_use_its_subscription_and_its_errors_do_not_affect_others() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut page = open_dashboard(&program, &relay, relay.address());
-    with_client(
+    run_with_client(
         &mut page,
         "window.client = new RelayClient();
          window.states = [];
@@ -322,10 +333,10 @@ fn a_status_handler_can_use_its_subscription_and_its_errors_do_not_affect_others
          client.subscribe({ onStatus: () => { throw new Error('a broken component'); } });
          const own = client.subscribe({ onStatus: ({ state }) => own.cursor && states.push(state) });",
     );
-    page.wait("the subscription is live", "states.includes('live')");
+    page.wait_until_true("the subscription is live", "states.includes('live')");
     page.evaluate("client.close()");
     assert_eq!(page.evaluate("[states[0], states.at(-1)]"), json!(["connecting", "closed"]));
-    wait_until("all connections have closed", || relay.count("connections") == 0);
+    wait_until("all connections have closed", || relay.health_count("connections") == 0);
 }
 
 #[test]
@@ -335,7 +346,7 @@ fn a_stalled_check_of_the_default_url_is_abandoned_and_does_not_fail_the_client(
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = open_dashboard(&program, &relay, relay.address());
     // The wrong token makes the client check its URL. The first request of that check gets no response.
-    with_client(
+    run_with_client(
         &mut page,
         "const realFetch = fetch;
          window.fetch = (_, { signal }) => {
@@ -345,6 +356,6 @@ fn a_stalled_check_of_the_default_url_is_abandoned_and_does_not_fail_the_client(
          window.client = new RelayClient({ token: 'wrong' });
          client.connect();",
     );
-    page.wait("the request is abandoned", "window.abandoned");
+    page.wait_until_true("the request is abandoned", "window.abandoned");
     assert_eq!(page.evaluate("client.status.state"), "reconnecting");
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::layout::HookedProject;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::hooks::{Home, TOKEN};
+use crate::hooks::{TOKEN, TempHome};
 use crate::support::*;
 
 #[test]
@@ -13,34 +13,38 @@ use crate::support::*;
 fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
     let program = Chromium::find();
     let mut demo = Relay::start(|options| {
-        options.before("set -- demo");
+        options.shell_prelude("set -- demo");
     });
     let url = || demo.stdout().split_whitespace().find(|word| word.contains("#token=")).map(str::to_owned);
     wait_until("the demo prints its URL", || url().is_some() && demo.stdout().ends_with('\n'));
     let mut page = Page::open(&program, &demo, &url().unwrap());
     for agent in ["simulated-coder", "simulated-tester", "simulated-researcher"] {
-        page.wait_for("#sessions li", agent);
+        page.wait_for_text("#sessions li", agent);
     }
     assert_eq!(page.evaluate("location.href.includes('token')"), false);
-    page.wait_for("#sessions li:first-child", "1 question waiting");
-    page.wait_for(".question .command", "rm -rf build");
-    page.wait_for(".question button:enabled", "Allow");
-    page.inspect("watch-demo");
-    page.wait_for(".question h3 a", "~/shop (main)");
+    page.wait_for_text("#sessions li:first-child", "1 question waiting");
+    page.wait_for_text(".question .command", "rm -rf build");
+    page.wait_for_text(".question button:enabled", "Allow");
+    page.screenshot_and_audit("watch-demo");
+    page.wait_for_text(".question h3 a", "~/shop (main)");
     let request = "document.querySelector('.request').innerHTML + document.querySelector('.choices').innerHTML";
     let simulated = page.evaluate(request);
     page.press(".question button", "Allow");
-    page.wait_for(".question .status", "Answered: Allow.");
-    page.wait_for("#spans .done .label", "Bash");
-    assert_eq!(page.complaints(), Vec::<String>::new());
+    page.wait_for_text(".question .status", "Answered: Allow.");
+    page.wait_for_text("#spans .done .label", "Bash");
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 
     // A real hook's request gives the same card.
-    let home = Home::new();
+    let home = TempHome::new();
     let relay = Relay::start(|options| _ = options.token(TOKEN));
     let mut project = HookedProject::start(&home, &relay, "codex", "shop", "main", "Clean the build directory");
-    project.ask("Bash", &json!({"command": "rm -rf build", "description": "Simulated: nothing will be run"}), "10m");
+    project.ask_permission(
+        "Bash",
+        &json!({"command": "rm -rf build", "description": "Simulated: nothing will be run"}),
+        "10m",
+    );
     page.visit(&format!("http://{}/#token={TOKEN}", relay.address()));
-    page.wait_for(".question h3 a", "~/shop (main)");
+    page.wait_for_text(".question h3 a", "~/shop (main)");
     assert_eq!(page.evaluate(request), simulated);
-    assert_eq!(demo.term().code(), Some(0));
+    assert_eq!(demo.terminate().code(), Some(0));
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::hooks::{Home, PATIENT, TOKEN};
+use crate::hooks::{PATIENT, TOKEN, TempHome};
 use crate::support::*;
 
 const COMMAND: &str = "kubectl --context staging get pods --namespace gateway --field-selector status.phase=Failed \
@@ -28,7 +28,7 @@ const REACHABLE: &str = "[...document.querySelectorAll('#questions .question')].
 
 /// A coding agent's session in a Git checkout, reported by real hooks.
 pub(super) struct HookedProject<'a> {
-    home: &'a Home,
+    home: &'a TempHome,
     relay: &'a Relay,
     agent: &'a str,
     name: &'a str,
@@ -38,7 +38,7 @@ pub(super) struct HookedProject<'a> {
 
 impl<'a> HookedProject<'a> {
     pub(super) fn start(
-        home: &'a Home,
+        home: &'a TempHome,
         relay: &'a Relay,
         agent: &'a str,
         name: &'a str,
@@ -49,12 +49,12 @@ impl<'a> HookedProject<'a> {
         fs::create_dir_all(directory.join(".git")).unwrap();
         fs::write(directory.join(".git/HEAD"), format!("ref: refs/heads/{branch}\n")).unwrap();
         let project = Self { home, relay, agent, name, directory, asking: Vec::new() };
-        project.run("SessionStart", json!({"source": "startup"}));
-        project.run("UserPromptSubmit", json!({ "prompt": prompt }));
+        project.run_hook("SessionStart", json!({"source": "startup"}));
+        project.run_hook("UserPromptSubmit", json!({ "prompt": prompt }));
         project
     }
 
-    fn spawn(&self, event: &str, mut input: Value, wait: &str) -> Child {
+    fn spawn_hook(&self, event: &str, mut input: Value, wait: &str) -> Child {
         input["hook_event_name"] = json!(event);
         input["session_id"] = json!(self.name);
         input["cwd"] = json!(self.directory);
@@ -66,15 +66,15 @@ impl<'a> HookedProject<'a> {
         hook
     }
 
-    fn run(&self, event: &str, input: Value) {
-        assert!(self.spawn(event, input, "0s").wait().unwrap().success());
+    fn run_hook(&self, event: &str, input: Value) {
+        assert!(self.spawn_hook(event, input, "0s").wait().unwrap().success());
     }
 
     /// Asks for permission, and leaves the hook waiting for an answer for the duration `wait`.
-    pub(super) fn ask(&mut self, tool: &str, arguments: &Value, wait: &str) {
+    pub(super) fn ask_permission(&mut self, tool: &str, arguments: &Value, wait: &str) {
         let input = json!({"tool_name": tool, "tool_input": arguments});
-        self.run("PreToolUse", input.clone());
-        let hook = self.spawn("PermissionRequest", input, wait);
+        self.run_hook("PreToolUse", input.clone());
+        let hook = self.spawn_hook("PermissionRequest", input, wait);
         self.asking.push(hook);
     }
 }
@@ -89,31 +89,35 @@ impl Drop for HookedProject<'_> {
 }
 
 /// Asks about a long command and a patch, leaves a third question to the terminal, and opens the page.
-fn three_questions<'a>(home: &'a Home, relay: &'a Relay, patch: &str) -> (Page, [HookedProject<'a>; 3]) {
+fn open_page_with_three_questions<'a>(
+    home: &'a TempHome,
+    relay: &'a Relay,
+    patch: &str,
+) -> (Page, [HookedProject<'a>; 3]) {
     let mut infra = HookedProject::start(home, relay, "claude-code", "infra", "main", "Clean up the staging cluster");
-    infra.ask("Bash", &json!({"command": COMMAND, "description": "Delete the failed pods"}), "5m");
+    infra.ask_permission("Bash", &json!({"command": COMMAND, "description": "Delete the failed pods"}), "5m");
     let mut shop = HookedProject::start(home, relay, "codex", "shop", "fix-login", "Fix the failing login test");
-    shop.ask("apply_patch", &json!({ "command": patch }), "10m");
+    shop.ask_permission("apply_patch", &json!({ "command": patch }), "10m");
     let mut docs = HookedProject::start(home, relay, "codex", "docs", "install-guide", "Update the install guide");
-    docs.ask("Bash", &json!({"command": "git push origin HEAD"}), "0s");
+    docs.ask_permission("Bash", &json!({"command": "git push origin HEAD"}), "0s");
     let mut page = Page::open(&Chromium::find(), relay, "about:blank");
     page.resize(1280, 800);
     page.visit(&format!("http://{}/#token={TOKEN}", relay.address()));
     wait_for_count(&mut page, "#questions .choices button:enabled", 4);
     wait_for_count(&mut page, "#questions .place", 3);
     wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
-    page.wait_for("#log .type", "attention.requested");
+    page.wait_for_text("#log .type", "attention.requested");
     wait_for_count(&mut page, ".moving", 0);
     (page, [infra, shop, docs])
 }
 
 #[test]
 #[ignore = "needs Chromium and axe-core"]
-fn three_cards_fit_a_laptop_and_set_wraps_and_buttons_apart() {
-    let home = Home::new();
+fn three_cards_fit_a_laptop_screen_with_distinct_line_wraps_and_buttons() {
+    let home = TempHome::new();
     let relay = Relay::start(|options| _ = options.token(TOKEN));
-    let (mut page, _projects) = three_questions(&home, &relay, PATCH);
-    page.inspect("watch-cards");
+    let (mut page, _projects) = open_page_with_three_questions(&home, &relay, PATCH);
+    page.screenshot_and_audit("watch-cards");
     assert_eq!(page.evaluate(REACHABLE), json!([true, true, true]));
     wait_for_count(&mut page, ".covering, .question mark", 0);
 
@@ -143,23 +147,23 @@ fn three_cards_fit_a_laptop_and_set_wraps_and_buttons_apart() {
     let scrolls =
         "[...document.querySelectorAll('#questions, .request')].some((box) => box.scrollHeight > box.clientHeight)";
     assert_eq!(page.evaluate(scrolls), false);
-    assert_eq!(page.complaints(), Vec::<String>::new());
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
 #[test]
 #[ignore = "needs Chromium and axe-core"]
 fn a_long_patch_scrolls_in_its_card_and_hides_no_buttons_even_beside_a_timeline() {
-    let home = Home::new();
+    let home = TempHome::new();
     let relay = Relay::start(|options| _ = options.token(TOKEN));
     let patch = PATCH.replace("     user.save()\n", &"     user.save()\n".repeat(80));
-    let (mut page, _projects) = three_questions(&home, &relay, &patch);
+    let (mut page, _projects) = open_page_with_three_questions(&home, &relay, &patch);
     assert_eq!(page.evaluate(REACHABLE), json!([true, true, true]));
     page.press("#sessions button", "infra");
-    page.wait_for("#spans .label", "kubectl");
+    page.wait_for_text("#spans .label", "kubectl");
     assert_eq!(page.evaluate(REACHABLE), json!([true, true, true]));
-    page.wait_for(".question:nth-child(2) .status", "Scroll to read all");
+    page.wait_for_text(".question:nth-child(2) .status", "Scroll to read all");
     wait_for_count(&mut page, ".covering", 1);
-    page.inspect("watch-long-patch");
+    page.screenshot_and_audit("watch-long-patch");
     page.evaluate("document.querySelector('.question:nth-child(2) .request').scrollTop = 9999");
     wait_for_count(&mut page, ".covering", 0);
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{ANSWERS_ONLY, permission, question, wait_for_count};
+use super::{ANSWERS_ONLY, permission_data, question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::proxy::Proxy;
@@ -16,13 +16,13 @@ const BUDGET: usize = 1_000_000;
 const ALLOW: &str = "#questions .question:first-child button:enabled";
 
 /// Returns closed questions of `session` that take about `bytes` in all.
-fn answered(session: &str, seqs: std::ops::Range<u64>, bytes: usize) -> Vec<String> {
-    let data = permission(&"x".repeat(2 * bytes / seqs.clone().count())).to_string();
+fn answered_questions(session: &str, seqs: std::ops::Range<u64>, bytes: usize) -> Vec<String> {
+    let data = permission_data(&"x".repeat(2 * bytes / seqs.clone().count())).to_string();
     let pair = |seq: u64| {
         let id = format!("{session}-{seq}");
         [
             event(session, seq).kind("attention.requested").id(&id).data(&data).build(),
-            event(session, seq + 1).kind("attention.resolved").text("subject", &id).build(),
+            event(session, seq + 1).kind("attention.resolved").string_field("subject", &id).build(),
         ]
     };
     seqs.step_by(2).flat_map(pair).collect()
@@ -32,18 +32,19 @@ fn answered(session: &str, seqs: std::ops::Range<u64>, bytes: usize) -> Vec<Stri
 ///
 /// Each of the three parts exceeds the budget by itself.
 fn publish_history(relay: &Relay) -> Ws {
-    let mut agent = Ws::hello_with(relay, "emitter", "coder", ANSWERS_ONLY);
+    let mut agent = Ws::connect_with_capabilities(relay, "emitter", "coder", ANSWERS_ONLY);
     let ask = |session: &str, seq, id: &str| {
-        question(session, seq).id(id).data(&permission(&format!("May I, {id}?")).to_string()).build()
+        question(session, seq).id(id).data(&permission_data(&format!("May I, {id}?")).to_string()).build()
     };
-    let mut events: Vec<_> = (0..200).flat_map(|number| answered(&format!("pay-old-{number}"), 0..4, 6000)).collect();
-    events.extend(answered("pay-long", 0..200, 1_200_000));
+    let mut events: Vec<_> =
+        (0..200).flat_map(|number| answered_questions(&format!("pay-old-{number}"), 0..4, 6000)).collect();
+    events.extend(answered_questions("pay-long", 0..200, 1_200_000));
     events.push(ask("pay-long", 200, "buried"));
-    events.extend(answered("pay-long", 201..401, 1_200_000));
+    events.extend(answered_questions("pay-long", 201..401, 1_200_000));
     events.extend([ask("pay-a", 0, "a"), ask("pay-b", 0, "b")]);
-    events.extend(answered("pay-huge", 0..8, 2_000_000));
-    events.into_iter().for_each(|event| agent.text(event));
-    agent.sync();
+    events.extend(answered_questions("pay-huge", 0..8, 2_000_000));
+    events.into_iter().for_each(|event| agent.send_text(event));
+    agent.sync_with_ping();
     agent
 }
 
@@ -60,7 +61,7 @@ fn open_without_link_checks(program: &Path, relay: &Relay) -> Page {
 
 /// Opens a link over a wire that stalls after `BUDGET` bytes.
 fn open_link(page: &mut Page, relay: &Relay, link: &str) -> Proxy {
-    let wire = Proxy::narrow(relay.address());
+    let wire = Proxy::with_small_buffer(relay.address());
     wire.stall_after(BUDGET);
     page.visit(&format!("http://{}/#{link}", wire.address));
     wire
@@ -68,11 +69,11 @@ fn open_link(page: &mut Page, relay: &Relay, link: &str) -> Proxy {
 
 /// Waits for `count` questions that can be answered, and allows the first while the wire is stalled. Returns its id.
 #[track_caller]
-fn allow(page: &mut Page, wire: &Proxy, agent: &mut Ws, count: usize) -> Value {
+fn allow_first_question(page: &mut Page, wire: &Proxy, agent: &mut Ws, count: usize) -> Value {
     wait_for_count(page, ".choices button:enabled", 2 * count);
     wire.stall_after(0);
     page.press(ALLOW, "Allow");
-    let mut answer = agent.json();
+    let mut answer = agent.read_json();
     assert_eq!(answer["data"]["answer"]["option"], "allow");
     answer["subject"].take()
 }
@@ -97,18 +98,18 @@ fn a_link_offers_allow_within_a_megabyte_whatever_the_history_holds() {
         let page = browser.get_or_insert_with(|| open_without_link_checks(&program, &relay));
         // The link of a summary names no question.
         let summary = open_link(page, &relay, &format!("token={token}"));
-        allow(page, &summary, &mut agent, 3);
+        allow_first_question(page, &summary, &mut agent, 3);
         let wire = open_link(page, &relay, &format!("token={token}&session=pay-long&question=buried"));
-        assert_eq!(allow(page, &wire, &mut agent, 3), "buried");
+        assert_eq!(allow_first_question(page, &wire, &mut agent, 3), "buried");
 
         // The history arrives after the events that close one question and ask another.
-        agent.text(event("pay-long", 401).kind("attention.resolved").text("subject", "buried").build());
-        agent.text(question("pay-long", 402).id("new").data(&permission("May I, new?").to_string()).build());
-        agent.sync();
+        agent.send_text(event("pay-long", 401).kind("attention.resolved").string_field("subject", "buried").build());
+        agent.send_text(question("pay-long", 402).id("new").data(&permission_data("May I, new?").to_string()).build());
+        agent.sync_with_ping();
         wire.stall_after(usize::MAX);
         wait_for_count(page, "#sessions[aria-busy=false]", 1);
-        page.wait_for("#questions", "May I, new?");
-        page.wait_for("#answered", "May I, buried?");
+        page.wait_for_text("#questions", "May I, new?");
+        page.wait_for_text("#answered", "May I, buried?");
         wait_for_count(page, "#questions .question", 3);
     }
 }
@@ -118,35 +119,35 @@ fn a_link_offers_allow_within_a_megabyte_whatever_the_history_holds() {
 fn a_link_finds_a_question_that_a_long_history_follows_and_reports_a_closed_one() {
     let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_BUFFER", 10_000));
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS_ONLY);
-    agent.text(question("s", 0).id("first").data(&permission("May I?").to_string()).build());
-    agent.sync();
-    relay.publish(&answered("s", 1..4001, 1_000_000));
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
+    agent.send_text(question("s", 0).id("first").data(&permission_data("May I?").to_string()).build());
+    agent.sync_with_ping();
+    relay.publish(&answered_questions("s", 1..4001, 1_000_000));
     let mut page = open_without_link_checks(&program, &relay);
     let wire = open_link(&mut page, &relay, "token=sesame&session=s&question=first");
-    assert_eq!(allow(&mut page, &wire, &mut agent, 1), "first");
+    assert_eq!(allow_first_question(&mut page, &wire, &mut agent, 1), "first");
 
     let _wire = open_link(&mut page, &relay, "token=sesame&session=s&question=s-1");
-    page.wait_for("#missing", "The linked question has closed.");
+    page.wait_for_text("#missing", "The linked question has closed.");
 
     // The buttons do not wait for a frame, which a slow device delays while it loads the history.
     page.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": "window.requestAnimationFrame = () => 0"}));
     let _wire = open_link(&mut page, &relay, "token=sesame&session=s&question=first");
-    page.wait_for(ALLOW, "Allow");
+    page.wait_for_text(ALLOW, "Allow");
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn a_link_to_the_prompt_that_follows_a_timeout_shows_one_card() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     relay.publish(&[
-        question("s", 0).id("asked").data(&permission("May I?").to_string()).build(),
-        event("s", 1).kind("attention.timeout").agent("claude-code").text("subject", "asked").build(),
+        question("s", 0).id("asked").data(&permission_data("May I?").to_string()).build(),
+        event("s", 1).kind("attention.timeout").agent("claude-code").string_field("subject", "asked").build(),
         question("s", 2).id("prompt").data(r#"{"prompt":"Claude waits","respond_via":["oob"]}"#).build(),
     ]);
     let mut page = Page::open(&program, &relay, &format!("http://{}/#session=s&question=prompt", relay.address()));
-    page.wait_for("#questions .terminal", "May I?");
+    page.wait_for_text("#questions .terminal", "May I?");
     assert_eq!(page.evaluate("document.querySelector('#waiting').textContent"), "1 waiting");
 }
 
@@ -155,9 +156,9 @@ fn a_link_to_the_prompt_that_follows_a_timeout_shows_one_card() {
 fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() {
     let program = Chromium::find();
     let relay = Relay::start(|options| _ = options.token("sesame"));
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS_ONLY);
-    agent.text(question("s", 0).id("q").data(&permission("May I?").to_string()).build());
-    agent.sync();
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
+    agent.send_text(question("s", 0).id("q").data(&permission_data("May I?").to_string()).build());
+    agent.sync_with_ping();
     let mut page = Page::open(&program, &relay, "about:blank");
     // The first request is lost with its connection. Long timers never fire, so no timeout can end the wait for it.
     // The timer for the next frame must fire, and it is long after a slow frame.
@@ -171,7 +172,7 @@ fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() 
         };";
     page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": lossy }));
     page.visit(&format!("http://{}/#token=sesame&session=s&question=q", relay.address()));
-    page.wait_for(ALLOW, "Allow");
+    page.wait_for_text(ALLOW, "Allow");
     assert_eq!(page.evaluate("isLost"), true);
 }
 
@@ -179,7 +180,7 @@ fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() 
 #[ignore = "needs Chromium"]
 fn a_link_reads_the_open_questions_once_while_the_history_fails() {
     let program = Chromium::find();
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, "about:blank");
     // The list of all questions takes as long as three attempts to read the history.
     let failing = "const load = fetch;
@@ -200,7 +201,7 @@ fn a_link_reads_the_open_questions_once_while_the_history_fails() {
         };";
     page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": failing }));
     page.visit(&format!("http://{}/#session=s&question=gone", relay.address()));
-    page.wait_for("#link", "live");
+    page.wait_for_text("#link", "live");
     assert_eq!(page.evaluate("lists"), 1);
 }
 
@@ -212,7 +213,7 @@ fn a_link_with_remember_signs_later_tabs_in_only_if_the_relay_accepts_its_token(
     let mut page = Page::open(&program, &relay, "about:blank");
     let mut open = |fragment: &str, state: &str| {
         page.open_tab(&format!("http://{}/#{fragment}", relay.address()));
-        page.wait_for("#link", state);
+        page.wait_for_text("#link", state);
         let history = page.call("Page.getNavigationHistory", json!({}));
         let urls: Vec<_> =
             history["entries"].as_array().unwrap().iter().map(|entry| entry["url"].to_string()).collect();

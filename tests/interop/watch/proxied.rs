@@ -8,7 +8,7 @@ use serde_json::json;
 use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::proxies::{haproxy, nginx, require_tools};
+use crate::proxies::{require_tools, start_haproxy, start_nginx};
 use crate::support::*;
 
 #[test]
@@ -29,20 +29,24 @@ fn the_page_resumes_200_sessions_through_each_proxy() {
     };
     let mut relay = start(0);
     // The proxies' default buffer sizes.
-    let proxies = [nginx(&relay, &[("large_client_header_buffers", "#")]), haproxy(&relay, &[("tune.bufsize", "#")])];
+    let proxies =
+        [start_nginx(&relay, &[("large_client_header_buffers", "#")]), start_haproxy(&relay, &[("tune.bufsize", "#")])];
     let urls =
         proxies.iter().flat_map(|of| [format!("http://{}/", of.address), format!("https://{}/", of.tls_address)]);
     let mut page = Page::open(&program, &relay, "about:blank");
     publish(&relay, 1);
     for (url, seq) in urls.zip(2..) {
         page.visit(&url);
-        page.wait_for("#link", "live");
+        page.wait_for_text("#link", "live");
         wait_for_count(&mut page, "#sessions li", 200);
-        relay.term();
+        relay.terminate();
         relay = start(relay.address().port());
         publish(&relay, seq);
         let rows = "[...document.querySelectorAll('#log .says')]";
-        page.wait(&url, &format!("{rows}.filter((row) => row.textContent === 'round {seq}').length === 200"));
+        page.wait_until_true(
+            &url,
+            &format!("{rows}.filter((row) => row.textContent === 'round {seq}').length === 200"),
+        );
         assert_eq!(page.evaluate("document.querySelector('#log').textContent.includes('Gap')"), false);
     }
 }
@@ -52,7 +56,7 @@ fn the_page_resumes_200_sessions_through_each_proxy() {
 fn each_proxy_tells_the_relay_the_scheme_and_port_of_its_own_pages() {
     require_tools();
     let relay = Relay::start(|options| _ = options.token("added"));
-    for proxy in [nginx(&relay, &[]), haproxy(&relay, &[])] {
+    for proxy in [start_nginx(&relay, &[]), start_haproxy(&relay, &[])] {
         let own = format!("https://{}", proxy.tls_address);
         let status = |origin: &str| {
             let mut curl = Command::new("curl");
@@ -87,8 +91,8 @@ fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
         options.env("AEP_CONFIG", config.display()).env("AEP_HEARTBEAT", "1");
     });
     let mut agent = Ws::connect_with(&relay, &[("Authorization", &sign(r#"{"publish":true}"#))]);
-    agent.text(r#"{"type":"hello","versions":["0.1"],"role":"emitter","identity":{"agent":"coder"}}"#);
-    assert_eq!(agent.json()["type"], "hello");
+    agent.send_text(r#"{"type":"hello","versions":["0.1"],"role":"emitter","identity":{"agent":"coder"}}"#);
+    assert_eq!(agent.read_json()["type"], "hello");
     let mut page = Page::open(&program, &relay, "about:blank");
 
     // With `inspect`, `/healthz` looks like that of a relay without a token.
@@ -97,18 +101,20 @@ fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
         let header = format!("proxy_set_header Authorization \"{bearer}\"; proxy_set_header X-Forwarded-For");
         // Without `X-Forwarded-Host` the relay does not learn the page's port, so the page needs its key.
         let lines = [("proxy_set_header X-Forwarded-For", &*header), ("proxy_set_header X-Forwarded-Host", "#")];
-        let proxy = nginx(&relay, &lines);
+        let proxy = start_nginx(&relay, &lines);
         let session = format!("s{index}");
         let question = r#"{"kind":"permission","prompt":"May I?","options":[{"id":"allow","label":"Allow"}]}"#;
-        agent.text(event(&session, 0).kind("attention.requested").data(question).build());
+        agent.send_text(event(&session, 0).kind("attention.requested").data(question).build());
         page.visit(&format!("http://{}/#session={session}", proxy.address));
         // The first round's question is still open in the second, and its button can be enabled first.
         let card = format!(".question:has(h3 a[href='#session={session}'])");
         page.press(&format!("{card} button:enabled"), "Allow");
-        let command = agent.json();
+        let command = agent.read_json();
         assert_eq!((&command["session"], &command["data"]["answer"]["option"]), (&json!(session), &json!("allow")));
-        agent.text(event(&session, 1).kind("control.accepted").text("cause", command["id"].as_str().unwrap()).build());
-        page.wait_for(&format!("{card} .status"), "accepted by coder");
+        agent.send_text(
+            event(&session, 1).kind("control.accepted").string_field("cause", command["id"].as_str().unwrap()).build(),
+        );
+        page.wait_for_text(&format!("{card} .status"), "accepted by coder");
         assert_eq!(page.evaluate("/token|Sign out/.test(document.body.innerText)"), false);
         page.visit("about:blank");
     }

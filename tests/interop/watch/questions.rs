@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{STOP_CLOCK, permission, question, wait_for_count};
+use super::{STOP_CLOCK, permission_data, question, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::schemas;
@@ -24,7 +24,11 @@ struct Agent {
 
 impl Agent {
     fn connect(relay: &Relay, capabilities: &str, seq: u64) -> Self {
-        let mut agent = Self { ws: Ws::hello_with(relay, "emitter", "coder", capabilities), seq, received: Vec::new() };
+        let mut agent = Self {
+            ws: Ws::connect_with_capabilities(relay, "emitter", "coder", capabilities),
+            seq,
+            received: Vec::new(),
+        };
         agent.emit("progress.status", ("subject", "connected"), json!({}));
         agent
     }
@@ -33,13 +37,14 @@ impl Agent {
     #[track_caller]
     fn emit(&mut self, kind: &str, (attribute, value): (&str, &str), data: Value) {
         self.seq += 1;
-        self.ws.text(event("s1", self.seq).kind(kind).text(attribute, value).data(&data.to_string()).build());
-        self.ws.sync();
+        self.ws
+            .send_text(event("s1", self.seq).kind(kind).string_field(attribute, value).data(&data.to_string()).build());
+        self.ws.sync_with_ping();
     }
 
     #[track_caller]
     fn receive(&mut self) -> Value {
-        let command = self.ws.json();
+        let command = self.ws.read_json();
         self.received.push(command.to_string());
         command
     }
@@ -51,13 +56,13 @@ impl Agent {
 }
 
 /// Starts a relay with a token, and opens the session `s1` in a browser.
-fn open() -> (Relay, Page) {
+fn open_session_page() -> (Relay, Page) {
     let program = Chromium::find();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
     let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame&session=s1", relay.address()));
-    page.wait_for("#link", "live");
+    page.wait_for_text("#link", "live");
     (relay, page)
 }
 
@@ -69,16 +74,16 @@ fn wait_for_enabled(page: &mut Page, count: usize) {
 #[test]
 #[ignore = "needs Chromium, Python and test data"]
 fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
-    let (relay, mut page) = open();
+    let (relay, mut page) = open_session_page();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
-    relay.publish(&[event("newer", 1).text("time", "2026-04-01T12:00:00Z").build()]);
+    relay.publish(&[event("newer", 1).string_field("time", "2026-04-01T12:00:00Z").build()]);
     for width in [1280, 390] {
         page.resize(width, 1200);
         let (first, second) = (format!("first-{width}"), format!("second-{width}"));
         let long = "x".repeat(400);
-        agent.emit("attention.requested", ("id", &first), permission("echo hi\nrm -rf build"));
+        agent.emit("attention.requested", ("id", &first), permission_data("echo hi\nrm -rf build"));
         let hidden = format!("<b>a\u{202e}b\u{200b}\r\t\u{a0}\u{e0041}  {long}!\n\n\n\nend");
-        agent.emit("attention.requested", ("id", &second), permission(&hidden));
+        agent.emit("attention.requested", ("id", &second), permission_data(&hidden));
         wait_for_enabled(&mut page, 4);
         assert_eq!(
             page.evaluate("[...document.querySelectorAll('.question pre')].map((prompt) => prompt.textContent)"),
@@ -87,7 +92,7 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
                 format!("<b>a⟨U+202E⟩b⟨U+200B⟩⟨U+000D⟩\t⟨U+00A0⟩⟨U+E0041⟩  {long}!\n\n\n↵\nend")
             ])
         );
-        page.wait_for("#sessions li:first-child", "2 questions waiting");
+        page.wait_for_text("#sessions li:first-child", "2 questions waiting");
 
         // The user clicks the same spot before and after each step of the agent's reaction.
         wait_for_count(&mut page, ".moving", 0);
@@ -98,7 +103,7 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
         let command = agent.receive();
         assert_eq!((&command["subject"], &command["data"]), (&json!(first), &json!({"answer": {"option": "allow"}})));
         agent.accept(&command);
-        page.wait_for(".question .status", "Allow: accepted by coder");
+        page.wait_for_text(".question .status", "Allow: accepted by coder");
         assert_eq!(page.evaluate(BUTTONS), buttons);
         // What a click on each button would hit at the moment when the answered card collapses.
         page.evaluate(&format!(
@@ -110,17 +115,17 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
         agent.emit("attention.answered", ("subject", &first), command["data"].clone());
         agent.emit("attention.resolved", ("subject", &first), json!({"resolution": "answered"}));
         // Neither a redelivered request nor the end of an unrelated run changes which questions are open.
-        agent.emit("attention.requested", ("id", &first), permission("again"));
+        agent.emit("attention.requested", ("id", &first), permission_data("again"));
         agent.emit("run.finished", ("run", &first), json!({}));
-        page.wait_for("#spans .run", &first);
-        page.wait_for(".question .status", "Answered: Allow.");
-        page.wait_for("#sessions li:first-child", "1 question waiting");
+        page.wait_for_text("#spans .run", &first);
+        page.wait_for_text(".question .status", "Answered: Allow.");
+        page.wait_for_text("#sessions li:first-child", "1 question waiting");
         assert_eq!(page.evaluate("document.title"), "(1) aep-relay");
         assert_eq!(page.evaluate("hit"), json!(["div", "div"]));
 
         agent.emit("attention.timeout", ("subject", &second), json!({}));
-        page.wait_for(".question .status", "timed out");
-        page.wait_for("#sessions li:first-child", "newer");
+        page.wait_for_text(".question .status", "timed out");
+        page.wait_for_text("#sessions li:first-child", "newer");
         assert_eq!(page.evaluate("document.title"), "aep-relay");
         page.press("#tidy", "Hide answered");
         wait_for_count(&mut page, ".question", 0);
@@ -129,7 +134,7 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
     // When the last card of a scrolled list closes, the cards above it slide under the pointer.
     page.resize(1280, 800);
     for id in ["a", "b", "c", "d", "e"] {
-        agent.emit("attention.requested", ("id", id), permission(id));
+        agent.emit("attention.requested", ("id", id), permission_data(id));
     }
     wait_for_enabled(&mut page, 10);
     page.evaluate("document.querySelector('#questions .question:last-child button').focus()");
@@ -145,13 +150,13 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
     assert_eq!(page.evaluate("guarded"), 4);
     assert_eq!(page.evaluate("document.activeElement.matches('#questions .question:last-child')"), true);
     schemas::assert_valid(&agent.received);
-    assert_eq!(page.complaints(), Vec::<String>::new());
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
 #[test]
 #[ignore = "needs Chromium, axe-core, Python and test data"]
 fn forms_text_answers_and_commands_match_the_schemas() {
-    let (relay, mut page) = open();
+    let (relay, mut page) = open_session_page();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
     let choices = |a: &str, b: &str| json!([{"id": "1", "label": a}, {"id": "2", "label": b}]);
     let fields = json!([
@@ -178,7 +183,7 @@ fn forms_text_answers_and_commands_match_the_schemas() {
     page.press(".question button", "Send answer");
     page.fill(".question [type=number]", "0");
     page.fill(".question input:not([type])", "MariaDB");
-    page.inspect("watch-form");
+    page.screenshot_and_audit("watch-form");
     page.press(".question button", "Send answer");
     let rejected = agent.receive();
     let values = json!({"name": "billing", "count": 0, "staged": false, "regions": ["1", "2"], "db": "MariaDB"});
@@ -187,7 +192,7 @@ fn forms_text_answers_and_commands_match_the_schemas() {
     // A rejected form keeps its values and can be corrected.
     let reason = json!({"reason": "invalid", "detail": "unknown database"});
     agent.emit("control.rejected", ("cause", rejected["id"].as_str().unwrap()), reason);
-    page.wait_for(".question .status", "unknown database");
+    page.wait_for_text(".question .status", "unknown database");
     page.press(".question .choices label", "Redis");
     page.press(".question button", "Send answer");
     let corrected = agent.receive();
@@ -204,11 +209,11 @@ fn forms_text_answers_and_commands_match_the_schemas() {
     for (id, answer) in
         [("text", json!({"text": "no secrets"})), ("both", json!({"option": "deny", "text": "no secrets"}))]
     {
-        agent.emit("attention.requested", ("id", id), permission("May I?"));
+        agent.emit("attention.requested", ("id", id), permission_data("May I?"));
         wait_for_enabled(&mut page, 2);
         page.fill(".question .reply:enabled", "no secrets");
         if id == "text" {
-            page.enter("no secrets")
+            page.type_and_submit("no secrets")
         } else {
             page.press(".question button:enabled", "Deny")
         }
@@ -230,22 +235,22 @@ fn forms_text_answers_and_commands_match_the_schemas() {
         agent.emit("run.started", ("run", "r1"), json!({}));
     }
     schemas::assert_valid(&agent.received);
-    assert_eq!(page.complaints(), Vec::<String>::new());
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn a_question_that_cannot_be_answered_says_why() {
-    let (relay, mut page) = open();
+    let (relay, mut page) = open_session_page();
     let ask = |seq, data: Value| question("s1", seq).data(&data.to_string()).build();
     let expect = |page: &mut Page, reason: &str| {
-        page.wait_for(".question .status", reason);
+        page.wait_for_text(".question .status", reason);
         wait_for_enabled(page, 0);
     };
     relay.publish(&[
-        ask(1, permission("May I?")),
+        ask(1, permission_data("May I?")),
         ask(2, json!({"kind": "auth", "prompt": "Sign in", "respond_via": ["oob"]})),
-        ask(3, permission(&"x".repeat(1_000_001))),
+        ask(3, permission_data(&"x".repeat(1_000_001))),
     ]);
     for reason in ["No agent is connected", "the agent's own interface", "too large to show in full"] {
         expect(&mut page, reason);
@@ -259,16 +264,16 @@ fn a_question_that_cannot_be_answered_says_why() {
     // An answer that is not acknowledged can be repeated, with the same id.
     page.evaluate(&format!("addEventListener('click', {STOP_CLOCK}, true)"));
     page.press(".question button:enabled", "Deny");
-    page.wait_for(".question .status", "Deny: not confirmed");
+    page.wait_for_text(".question .status", "Deny: not confirmed");
     page.press(".question button:enabled", "Deny");
     assert_eq!(agent.receive()["id"], agent.receive()["id"]);
 
     page.press_to_reload("#logout");
-    page.wait_for("#login", "requires a token");
+    page.wait_for_text("#login", "requires a token");
     assert_eq!(page.evaluate("sessionStorage.length + localStorage.length"), 0);
 
-    let without_token = Relay::plain();
-    without_token.publish(&[ask(1, permission("May I?"))]);
+    let without_token = Relay::start_default();
+    without_token.publish(&[ask(1, permission_data("May I?"))]);
     page.visit(&format!("http://{}/#token=stale&session=s1", without_token.address()));
     expect(&mut page, "the relay has no token");
 }
@@ -276,7 +281,7 @@ fn a_question_that_cannot_be_answered_says_why() {
 #[test]
 #[ignore = "needs Chromium and axe-core"]
 fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
-    let (relay, mut page) = open();
+    let (relay, mut page) = open_session_page();
     let args = json!({"tool": {"name": "Write"}, "args": {"file_path": "deploy.sh", "content": "set -e\nrm -rf /srv"}});
     let data = json!({
         "kind": "permission", "prompt": "May I write?", "expires_at": "2099-06-15T12:00:00Z",
@@ -288,7 +293,7 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
     // The tool call is older than the page of events that the session opens with.
     let mut events = vec![event("s2", 0).kind("tool.requested").id("call").data(&args.to_string()).build()];
     events.extend((1..=600).map(|seq| event("s2", seq).kind("progress.status").build()));
-    let question = event("s2", 601).kind("attention.requested").text("cause", "call").capture("metadata");
+    let question = event("s2", 601).kind("attention.requested").string_field("cause", "call").capture("metadata");
     events.push(question.data(&data.to_string()).build());
     relay.publish(&events);
     page.press("#sessions button", "1 question waiting");
@@ -306,36 +311,36 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
         "set -e\nrm -rf /srv",
         "only metadata",
     ] {
-        page.wait_for(".question", part);
+        page.wait_for_text(".question", part);
     }
-    page.wait_for(".question .left[title*='expires 2099-06-1']", "left");
+    page.wait_for_text(".question .left[title*='expires 2099-06-1']", "left");
     // The accessibility check is slow on hundreds of rows.
     page.fill("#search", "write?");
-    page.wait_for("#loaded", "1 of 500");
-    page.inspect("watch-details");
+    page.wait_for_text("#loaded", "1 of 500");
+    page.screenshot_and_audit("watch-details");
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn a_question_expires_at_its_deadline_or_when_its_agent_restarts() {
-    let (relay, mut page) = open();
+    let (relay, mut page) = open_session_page();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
-    let mut data = permission("with a deadline");
+    let mut data = permission_data("with a deadline");
     data["expires_at"] = page.evaluate("new Date(Date.now() + 3_600_000).toISOString()");
     agent.emit("attention.requested", ("id", "first"), data);
-    agent.emit("attention.requested", ("id", "second"), permission("without one"));
+    agent.emit("attention.requested", ("id", "second"), permission_data("without one"));
     wait_for_enabled(&mut page, 4);
 
     // No event says that the deadline has passed.
     page.evaluate("{ const now = Date.now; Date.now = () => now() + 3_600_000 } 0");
-    page.wait_for("#answered .status", "This question has expired.");
-    page.wait_for("#spans .expired .label", "with a deadline");
+    page.wait_for_text("#answered .status", "This question has expired.");
+    page.wait_for_text("#spans .expired .label", "with a deadline");
     wait_for_enabled(&mut page, 2);
 
     relay.publish(&[event("s1", 0).epoch(1).kind("progress.status").build()]);
     for _ in ["live", "from history"] {
-        page.wait_for(".question .status", "expired, because its agent restarted");
-        page.wait_for("#spans .expired .label", "without one");
+        page.wait_for_text(".question .status", "expired, because its agent restarted");
+        page.wait_for_text("#spans .expired .label", "without one");
         wait_for_enabled(&mut page, 0);
         assert_eq!(page.evaluate("document.title"), "aep-relay");
         page.reload();

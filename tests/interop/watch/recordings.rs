@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::hooks::{Home, PATIENT, TOKEN};
+use crate::hooks::{PATIENT, TOKEN, TempHome};
 use crate::support::*;
 
 /// Each recording's agent and name, and the state after each of its lines: **i**dle, **w**orking, waiting in the
@@ -22,7 +22,7 @@ const RECORDINGS: &[(&str, &str, &str)] = &[
 ];
 
 /// Runs the hook for one payload, and returns all events of its session.
-fn run_hook(home: &Home, relay: &Relay, agent: &str, payload: &str) -> Vec<Value> {
+fn run_hook(home: &TempHome, relay: &Relay, agent: &str, payload: &str) -> Vec<Value> {
     let url = format!("--url=http://{}", relay.address());
     let mut command = home.aep_relay(&["hook", agent, &url, PATIENT, "--wait=0s", "--capture=redacted"]);
     let mut hook = command.env("AEP_TOKEN", TOKEN).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
@@ -37,10 +37,10 @@ fn run_hook(home: &Home, relay: &Relay, agent: &str, payload: &str) -> Vec<Value
 #[ignore = "needs Chromium and unpublished test data"]
 fn the_state_is_right_after_every_recorded_hook() {
     let program = Chromium::find();
-    let (home, source) = (Home::new(), Relay::start(|options| _ = options.token(TOKEN)));
-    let relay = Relay::plain();
+    let (home, source) = (TempHome::new(), Relay::start(|options| _ = options.token(TOKEN)));
+    let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
-    page.wait_for("#link", "live");
+    page.wait_for_text("#link", "live");
     // The page reads the states of the rows that are on the screen.
     page.resize(1280, 12_000);
 
@@ -72,7 +72,7 @@ fn the_state_is_right_after_every_recorded_hook() {
         }
     }
     let count = page.evaluate(&format!("({total}).toLocaleString('en')"));
-    page.wait_for("#loaded", &format!("{} loaded", count.as_str().unwrap()));
+    page.wait_for_text("#loaded", &format!("{} loaded", count.as_str().unwrap()));
     let waiting = expected.values().filter(|status| status.starts_with("Waiting")).count();
     for source in ["live", "from history"] {
         wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);

@@ -5,7 +5,7 @@ use std::thread;
 
 use serde_json::json;
 
-use super::client::{open_dashboard, with_client};
+use super::client::{open_dashboard, run_with_client};
 use super::question;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
@@ -22,7 +22,7 @@ const IS_LIVE: &str = "document.querySelector('#link').dataset.state === 'live'"
 /// The cases run at once, because each waits for a timeout.
 #[test]
 #[ignore = "needs Chromium"]
-fn pages_leave_a_silent_link_and_make_progress_on_a_slow_one() {
+fn pages_drop_a_silent_connection_and_make_progress_on_a_slow_one() {
     let program = Chromium::find();
     thread::scope(|scope| {
         scope.spawn(|| the_client_receives_a_large_event_and_sends_commands_meanwhile(&program));
@@ -31,81 +31,89 @@ fn pages_leave_a_silent_link_and_make_progress_on_a_slow_one() {
     });
 }
 
-fn relay_with_wire() -> (Relay, Proxy) {
+fn relay_behind_proxy() -> (Relay, Proxy) {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let wire = Proxy::narrow(relay.address());
+    let wire = Proxy::with_small_buffer(relay.address());
     (relay, wire)
 }
 
 fn connected_dashboard(program: &Path, relay: &Relay, wire: &Proxy) -> Page {
     let mut page = open_dashboard(program, relay, wire.address);
-    with_client(&mut page, CONNECT);
-    page.wait("the client is live", "client.status.state === 'live'");
+    run_with_client(&mut page, CONNECT);
+    page.wait_until_true("the client is live", "client.status.state === 'live'");
     page
 }
 
 /// The event takes 16 seconds, which is longer than a WebSocket may be silent.
 fn the_client_receives_a_large_event_and_sends_commands_meanwhile(program: &Path) {
-    let (relay, wire) = relay_with_wire();
+    let (relay, wire) = relay_behind_proxy();
     let mut page = connected_dashboard(program, &relay, &wire);
     wire.throttle(SLOW);
-    let large = event("s", 1).text("pad", &"é".repeat(1_000_000)).build();
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
-    agent.text(event("s", 0).build());
-    agent.sync();
+    let large = event("s", 1).string_field("pad", &"é".repeat(1_000_000)).build();
+    let mut agent =
+        Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.send_text(event("s", 0).build());
+    agent.sync_with_ping();
     // This command's acknowledgement follows the large event, so only the download brings it.
     page.evaluate("client.command({ type: 'control.pause', session: 's' }, { timeoutMs: 300000 }).then(({ state }) => (window.early = state)); 0");
-    let command = agent.json();
-    agent.text(large);
-    agent.text(event("s", 2).kind("control.accepted").text("cause", command["id"].as_str().unwrap()).build());
-    page.wait(
+    let command = agent.read_json();
+    agent.send_text(large);
+    agent.send_text(
+        event("s", 2).kind("control.accepted").string_field("cause", command["id"].as_str().unwrap()).build(),
+    );
+    page.wait_until_true(
         "the download",
         "statuses.filter((one) => one === 'timeout').length === 2 && client.status.state === 'replaying'",
     );
 
-    agent.text(event("other", 0).build());
-    agent.sync();
+    agent.send_text(event("other", 0).build());
+    agent.sync_with_ping();
     page.evaluate(
         "window.outcome = client.command({ type: 'control.pause', session: 'other' }, { timeoutMs: 60000 }); 0",
     );
-    let command = agent.json();
-    agent.text(event("other", 1).kind("control.accepted").text("cause", command["id"].as_str().unwrap()).build());
+    let command = agent.read_json();
+    agent.send_text(
+        event("other", 1).kind("control.accepted").string_field("cause", command["id"].as_str().unwrap()).build(),
+    );
     assert_eq!(
         page.evaluate("outcome.then(({ state }) => [state, shown.includes('s:1')])"),
         json!(["accepted", false])
     );
 
-    page.wait("the client is live", "client.status.state === 'live'");
+    page.wait_until_true("the client is live", "client.status.state === 'live'");
     let received = "[shown.filter((name) => /^s:[0-9]/.test(name)), shown.length - new Set(shown).size, gaps]";
     assert_eq!(page.evaluate(received), json!([["s:0", "s:1", "s:2"], 0, 0]));
     assert_eq!(page.evaluate("window.early ?? 'waiting'"), "accepted");
 }
 
 fn the_client_resumes_and_reads_history_after_silence(program: &Path) {
-    let (relay, wire) = relay_with_wire();
+    let (relay, wire) = relay_behind_proxy();
     let mut page = connected_dashboard(program, &relay, &wire);
     // This client is idle throughout, on a link that works.
     let idle = format!("window.idle = []; new RelayClient({{ url: 'http://{}', token: 'sesame' }})", relay.address());
-    with_client(&mut page, &format!("{idle}.connect({{ onStatus: ({{ state }}) => idle.push(state) }})"));
-    wire.silence();
+    run_with_client(&mut page, &format!("{idle}.connect({{ onStatus: ({{ state }}) => idle.push(state) }})"));
+    wire.blackhole_connections();
     relay.publish(&[event("s", 0).build()]);
     // The browser sends this request on a connection that it has kept.
     page.evaluate("client.history('s').then(({ events }) => (window.read = events.length)); 0");
-    page.wait("the event and the history", "shown.length === 1 && window.read === 1 && client.status.state === 'live'");
+    page.wait_until_true(
+        "the event and the history",
+        "shown.length === 1 && window.read === 1 && client.status.state === 'live'",
+    );
     let statuses = json!(["connecting", "replaying", "live", "behind", "timeout", "replaying", "live"]);
     assert_eq!(page.evaluate("[statuses, idle]"), json!([statuses, ["connecting", "replaying", "live"]]));
 }
 
 fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path) {
-    let (relay, wire) = relay_with_wire();
+    let (relay, wire) = relay_behind_proxy();
     let ask = |session: &str| {
         let data = json!({"kind": "permission", "prompt": format!("May {session} push?")}).to_string();
         relay.publish(&[question(session, 0).severity("critical").data(&data).build()]);
     };
     let mut page = Page::open(program, &relay, &format!("http://{}/#token=sesame", wire.address));
-    page.wait("the page is live", IS_LIVE);
+    page.wait_until_true("the page is live", IS_LIVE);
     wire.throttle(SLOW);
     let noise = |seq: u64| {
         let data = json!({"message": format!("noise {seq}")}).to_string();
@@ -113,17 +121,17 @@ fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path
             .kind("progress.status")
             .severity("debug")
             .data(&data)
-            .text("pad", &"x".repeat(20_000))
+            .string_field("pad", &"x".repeat(20_000))
             .build()
     };
     relay.publish(&(1..=300).map(noise).collect::<Vec<_>>());
     ask("first");
-    page.wait_for(".question", "May first push?");
-    page.wait_for("#link", "events delayed");
+    page.wait_for_text(".question", "May first push?");
+    page.wait_for_text("#link", "events delayed");
     assert_eq!(page.evaluate("document.querySelector('#log').textContent.includes('noise 300')"), false);
     wire.throttle(0);
-    page.wait("the page is live", IS_LIVE);
-    page.wait("each event once", "document.querySelectorAll('#log summary').length === 301");
+    page.wait_until_true("the page is live", IS_LIVE);
+    page.wait_until_true("each event once", "document.querySelectorAll('#log summary').length === 301");
 
     // The page shows "catching up" only for the few seconds until it reconnects.
     page.evaluate(
@@ -132,8 +140,8 @@ fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path
          new MutationObserver(() => label.checkVisibility() && labels.push(label.textContent))
            .observe(label, { childList: true })",
     );
-    wire.silence();
+    wire.blackhole_connections();
     ask("second");
-    page.wait("the page reports the delay", "labels.includes('catching up')");
-    page.wait_for(".question", "May second push?");
+    page.wait_until_true("the page reports the delay", "labels.includes('catching up')");
+    page.wait_for_text(".question", "May second push?");
 }

@@ -7,11 +7,11 @@ use super::*;
 fn assert_resumes_with(relay: &Relay, path: &Path, flags: &[&str], expected: &[String]) {
     let count = format!("-n={}", expected.len() + 1);
     let arguments = [&["tail", &count, "--positions", path.to_str().unwrap()], flags].concat();
-    let mut tail = Running::start(client(relay.address(), None, &arguments));
-    tail.wait_for(expected.len());
-    let last = printed(&run(relay, &["pub", "--type=agent.heartbeat"]), 0);
+    let mut tail = RunningCommand::start(client_command(relay.address(), None, &arguments));
+    tail.wait_for_lines(expected.len());
+    let last = expect_stdout(&run(relay, &["pub", "--type=agent.heartbeat"]), 0);
     assert_eq!(tail.status(), Some(0));
-    tail.wait_for(expected.len() + 1);
+    tail.wait_for_lines(expected.len() + 1);
     let (mut lines, mut expected) = (tail.lines(), [expected, &[last.trim_end().to_owned()]].concat());
     lines.sort();
     expected.sort();
@@ -21,15 +21,15 @@ fn assert_resumes_with(relay: &Relay, path: &Path, flags: &[&str], expected: &[S
 #[test]
 fn a_session_that_began_between_runs_is_printed_and_older_history_is_not() {
     for (has_history, flags) in [(true, &[][..]), (true, &["--ws"]), (false, &[])] {
-        let relay = Relay::plain();
+        let relay = Relay::start_default();
         if has_history {
-            relay.publish(&[numbered("idle", 0..2), numbered("old", 0..2)].concat());
+            relay.publish(&[numbered_events("idle", 0..2), numbered_events("old", 0..2)].concat());
         }
-        let path = crate::support::scratch("between");
-        let mut first = Running::first_run(&relay, &path);
+        let path = crate::support::scratch_path("between");
+        let mut first = RunningCommand::start_with_new_positions_file(&relay, &path);
         first.interrupt();
         assert_eq!((first.status(), first.lines()), (Some(130), vec![]));
-        let missed = [numbered("new", 0..3), numbered("old", 2..4)].concat();
+        let missed = [numbered_events("new", 0..3), numbered_events("old", 2..4)].concat();
         relay.publish(&missed);
         assert_resumes_with(&relay, &path, flags, &missed);
         fs::remove_file(path).unwrap();
@@ -41,7 +41,7 @@ fn sessions_that_do_not_fit_into_from_are_resumed_without_repeats() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_FROM", 2);
     });
-    let path = crate::support::scratch("overflow");
+    let path = crate::support::scratch_path("overflow");
     // An empty file, as `mktemp` creates it.
     fs::write(&path, "").unwrap();
     for seq in 0..3 {
@@ -54,26 +54,26 @@ fn sessions_that_do_not_fit_into_from_are_resumed_without_repeats() {
 
 #[test]
 fn the_file_is_read_in_any_encoding_and_other_files_are_not_overwritten() {
-    let relay = Relay::plain();
-    let events = numbered("büro", 0..3);
+    let relay = Relay::start_default();
+    let events = numbered_events("büro", 0..3);
     relay.publish(&events);
-    let path = crate::support::scratch("encodings");
+    let path = crate::support::scratch_path("encodings");
     let arguments = ["tail", "-n=1", "--positions", path.to_str().unwrap()];
     for encode in ENCODINGS {
         fs::write(&path, encode("[{\"session\":\"büro\",\"epoch\":0,\"seq\":1}]\n")).unwrap();
-        assert_eq!(printed(&run(&relay, &arguments), 0).trim_end(), events[2]);
+        assert_eq!(expect_stdout(&run(&relay, &arguments), 0).trim_end(), events[2]);
         assert_eq!(fs::read_to_string(&path).unwrap(), "[{\"session\":\"büro\",\"epoch\":0,\"seq\":2}]\n");
     }
     fs::write(&path, &events[0]).unwrap();
-    assert_eq!(printed(&run(&relay, &arguments), 1), "");
+    assert_eq!(expect_stdout(&run(&relay, &arguments), 1), "");
     assert_eq!(fs::read_to_string(&path).unwrap(), events[0]);
     fs::remove_file(path).unwrap();
 }
 
 #[test]
 fn events_with_unusual_ids_sessions_and_positions_are_printed_once() {
-    let relay = Relay::plain();
-    let path = crate::support::scratch("unusual");
+    let relay = Relay::start_default();
+    let path = crate::support::scratch_path("unusual");
     let sessions = [r#""""#, r#""\ud800""#, r#""\ud801""#, r#""a\n\ndata: b""#, r#"" a:1:2\u0000""#, r#""\ufffd""#];
     let epochs = ["null", r#""2""#, "-1", "1.5", "{}", "1e3", "true", r#""x""#, r#""inf""#, r#"" 3""#, "1e30"];
     for (round, flag) in ["--from=all", "--ws", "--json"].into_iter().enumerate() {
@@ -90,14 +90,14 @@ fn events_with_unusual_ids_sessions_and_positions_are_printed_once() {
         assert_resumes_with(&relay, &path, &[flag], &events);
     }
     let next: Value =
-        serde_json::from_str(&printed(&run(&relay, &["pub", "--type=run.started", "--session=1e3"]), 0)).unwrap();
+        serde_json::from_str(&expect_stdout(&run(&relay, &["pub", "--type=run.started", "--session=1e3"]), 0)).unwrap();
     assert_eq!((&next["epoch"], &next["seq"]), (&1000.into(), &3.into()));
     fs::remove_file(path).unwrap();
 }
 
 #[test]
 fn a_first_run_that_waits_for_the_relay_misses_nothing() {
-    let path = crate::support::scratch("waiting");
-    through_restarts(1, &["tail", "--positions", path.to_str().unwrap()]);
+    let path = crate::support::scratch_path("waiting");
+    check_tail_through_restarts(1, &["tail", "--positions", path.to_str().unwrap()]);
     fs::remove_file(path).unwrap();
 }

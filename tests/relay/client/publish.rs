@@ -4,23 +4,23 @@ use std::time::{Duration, Instant};
 
 use super::*;
 
-fn start_pub(relay: &Relay, arguments: &[&str]) -> Running {
-    let mut command = client(relay.address(), None, &[&["pub"], arguments].concat());
+fn start_pub(relay: &Relay, arguments: &[&str]) -> RunningCommand {
+    let mut command = client_command(relay.address(), None, &[&["pub"], arguments].concat());
     command.stdin(Stdio::piped());
-    Running::start(command)
+    RunningCommand::start(command)
 }
 
-fn retained(relay: &Relay, session: &str) -> Vec<String> {
+fn retained_events(relay: &Relay, session: &str) -> Vec<String> {
     let filter = format!(r#"{{"session":"{session}"}}"#);
     Sse::replay(relay, &[("filter", &filter)]).iter().map(|message| message.data().to_owned()).collect()
 }
 
 #[test]
 fn every_layout_and_encoding_publishes_the_same_events() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let events = [0, 1].map(|seq| event("SESSION", seq).data(r#"{"text":"ü😀 }{ \" \\","list":[{},{"n":1.50}]}"#));
     let [a, b] = events.each_ref().map(|event| event.build());
-    let [pretty_a, pretty_b] = events.each_ref().map(|event| event.join(": ", ",\n\n  "));
+    let [pretty_a, pretty_b] = events.each_ref().map(|event| event.build_with_separators(": ", ",\n\n  "));
     let layouts = [
         format!("\n{a}\n\n \n\u{feff}{b}\n\n"),
         format!("{pretty_a}\n{pretty_b}"),
@@ -33,15 +33,15 @@ fn every_layout_and_encoding_publishes_the_same_events() {
             let mut command = start_pub(&relay, &[]);
             command.child.stdin.take().unwrap().write_all(&encode(&text.replace("SESSION", &session))).unwrap();
             assert_eq!(command.status(), Some(0), "{session}: {:?}", command.notices);
-            assert_eq!(retained(&relay, &session), [&a, &b].map(|event| event.replace("SESSION", &session)));
+            assert_eq!(retained_events(&relay, &session), [&a, &b].map(|event| event.replace("SESSION", &session)));
         }
     }
-    assert_eq!(printed(&run(&relay, &["pub"]), 0), "", "empty input is not an error");
+    assert_eq!(expect_stdout(&run(&relay, &["pub"]), 0), "", "empty input is not an error");
 }
 
 #[test]
 fn malformed_input_is_reported_by_line_after_earlier_events_are_published() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let cases = [
         ("oops\n", false, "line 3: invalid-json: expected '{'"),
         ("{\"a\":1\n{}\n", false, "line 3: invalid-json: the event is incomplete"),
@@ -60,15 +60,15 @@ fn malformed_input_is_reported_by_line_after_earlier_events_are_published() {
         assert_eq!(command.status(), Some(1), "{rest}");
         command.wait_for_notice(error);
         command.wait_for_notice("published before this error: 1");
-        assert_eq!(retained(&relay, &session), [good]);
+        assert_eq!(retained_events(&relay, &session), [good]);
     }
 }
 
 #[test]
 fn a_blank_line_and_a_pause_neither_end_pub_nor_allow_a_burst() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
-    let events = numbered("s", 0..6);
+    let events = numbered_events("s", 0..6);
     let mut command = start_pub(&relay, &["--rate=10"]);
     let mut input = command.child.stdin.take().unwrap();
     writeln!(input, "{}", events[0]).unwrap();
@@ -86,22 +86,22 @@ fn a_blank_line_and_a_pause_neither_end_pub_nor_allow_a_burst() {
 
 #[test]
 fn parallel_publishers_number_their_events_in_arrival_order() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let start = |index: usize| {
         let url = format!("--url=http://{}:{}", ["127.0.0.1", "localhost"][index % 2], relay.address().port());
         start_pub(&relay, &["--type=run.started", "--session=par", &url])
     };
-    let commands: Vec<Running> = (0..12).map(start).collect();
+    let commands: Vec<RunningCommand> = (0..12).map(start).collect();
     for (seq, mut command) in commands.into_iter().enumerate() {
         assert_eq!(command.status(), Some(0));
-        assert_eq!(stream.message().json()["seq"], seq);
+        assert_eq!(stream.next_message().json()["seq"], seq);
     }
 }
 
 #[test]
 fn an_event_from_flags_is_labelled_by_its_content() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     for (kind, data, flag, label) in [
         ("run.started", r#"{"trigger":"user"}"#, "--json", None),
         ("run.started", r#"{"prompt":"PRIVATE"}"#, "--json", Some("full")),
@@ -115,7 +115,7 @@ fn an_event_from_flags_is_labelled_by_its_content() {
         ("run.started", r#"{"prompt":"PRIVATE"}"#, "--capture=redacted", Some("redacted")),
     ] {
         let output = run(&relay, &["pub", "--session=s", "--type", kind, "--data", data, flag]);
-        let event: Value = serde_json::from_str(&printed(&output, 0)).unwrap();
+        let event: Value = serde_json::from_str(&expect_stdout(&output, 0)).unwrap();
         assert_eq!(event["capture"].as_str(), label, "{data}");
     }
     let lowered = Sse::replay(&relay, &[("from", "all"), ("capture", "metadata")]);
@@ -124,9 +124,9 @@ fn an_event_from_flags_is_labelled_by_its_content() {
 
 #[test]
 fn jsonl_is_accepted_like_ndjson() {
-    let relay = Relay::plain();
-    let events = numbered("s", 0..2);
+    let relay = Relay::start_default();
+    let events = numbered_events("s", 0..2);
     let headers = [("Content-Type", "application/jsonl; charset=utf-8")];
     assert_eq!(relay.request("POST", "/events", &headers, events.join("\n").as_bytes()).status, 202);
-    assert_eq!(retained(&relay, "s"), events);
+    assert_eq!(retained_events(&relay, "s"), events);
 }

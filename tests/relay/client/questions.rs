@@ -20,10 +20,10 @@ fn question(session: &str, more: &Value) -> String {
 }
 
 #[track_caller]
-fn listed(relay: &Relay, arguments: &[&str]) -> Vec<Value> {
+fn list_questions(relay: &Relay, arguments: &[&str]) -> Vec<Value> {
     let output = run(relay, &[&["questions"], arguments].concat());
     assert!(output.stderr.is_empty(), "{output:?}");
-    printed(&output, 0).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    expect_stdout(&output, 0).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 fn sessions(items: &[Value]) -> Vec<&str> {
@@ -31,7 +31,7 @@ fn sessions(items: &[Value]) -> Vec<&str> {
 }
 
 /// Starts a server that answers every request with this status and body.
-fn fixed_server(status: &'static str, body: &'static str) -> Proxy {
+fn fixed_response_server(status: &'static str, body: &'static str) -> Proxy {
     Proxy::with_handler(move |mut client| {
         read_http_head(&mut client.reader)?;
         client
@@ -42,7 +42,7 @@ fn fixed_server(status: &'static str, body: &'static str) -> Proxy {
 #[test]
 fn all_pages_are_listed_with_the_newest_question_first() {
     let relay = Relay::start(|options| _ = options.env("AEP_CORES", 1));
-    assert!(listed(&relay, &[]).is_empty());
+    assert!(list_questions(&relay, &[]).is_empty());
     let names: Vec<String> = (0..2100).map(|index| format!("s{index}")).collect();
     for batch in names.chunks(700) {
         relay.publish(&batch.iter().map(|name| question(name, &json!({}))).collect::<Vec<_>>());
@@ -50,7 +50,7 @@ fn all_pages_are_listed_with_the_newest_question_first() {
     let answer = json!({"id": "a", "type": "attention.answered", "seq": 1, "subject": "q-s7", "data": {}});
     relay.publish(&[question("s7", &answer)]);
     let expected: Vec<&String> = names.iter().rev().filter(|name| *name != "s7").collect();
-    assert_eq!(sessions(&listed(&relay, &[])), expected);
+    assert_eq!(sessions(&list_questions(&relay, &[])), expected);
 }
 
 #[test]
@@ -67,34 +67,37 @@ fn flags_select_questions_and_limit_their_content() {
         (&["--severity=warning"], &["c"]),
         (&[r#"--filter={"run":"r1"}"#, "--json"], &["a b"]),
     ] {
-        let items = listed(&relay, arguments);
+        let items = list_questions(&relay, arguments);
         let mut found = sessions(&items);
         found.sort_unstable();
         assert_eq!(found, expected, "{arguments:?}");
     }
     let event: Value = serde_json::from_str(&question("b", &events[1].1)).unwrap();
-    assert_eq!(listed(&relay, &["--session=b"]), [json!({"event": event, "answerable": false, "reason": "no-route"})]);
-    assert!(!listed(&relay, &["--session=b", "--capture=metadata"])[0].to_string().contains("migration"));
+    assert_eq!(
+        list_questions(&relay, &["--session=b"]),
+        [json!({"event": event, "answerable": false, "reason": "no-route"})]
+    );
+    assert!(!list_questions(&relay, &["--session=b", "--capture=metadata"])[0].to_string().contains("migration"));
 
     for (token, argument, error) in [("wrong", "--json", "AEP_TOKEN"), (TOKEN, r#"--filter={"x":{"y":1}}"#, "(400)")] {
-        let output = client(relay.address(), Some(token), &["questions", argument]).output().unwrap();
-        assert_eq!(printed(&output, 1), "");
+        let output = client_command(relay.address(), Some(token), &["questions", argument]).output().unwrap();
+        assert_eq!(expect_stdout(&output, 1), "");
         assert!(String::from_utf8_lossy(&output.stderr).contains(error), "{output:?}");
     }
 }
 
 #[test]
 fn a_token_that_only_reads_lists_its_own_questions_as_unauthorized() {
-    let config = scratch("config.toml");
-    let token_file = scratch("token");
+    let config = scratch_path("config.toml");
+    let token_file = scratch_path("token");
     let token = "a-token-that-reads-only-one-session";
     fs::write(&token_file, token).unwrap();
     let grants = "read = [{ filter = { session = 'mine' } }]";
     fs::write(&config, format!("[[auth.token]]\nname = 'a'\nfile = '{}'\n{grants}\n", token_file.display())).unwrap();
     let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CONFIG", config.display()));
     relay.publish(&[question("mine", &json!({})), question("theirs", &json!({}))]);
-    let output = client(relay.address(), Some(token), &["questions"]).output().unwrap();
-    let item: Value = serde_json::from_str(&printed(&output, 0)).unwrap();
+    let output = client_command(relay.address(), Some(token), &["questions"]).output().unwrap();
+    let item: Value = serde_json::from_str(&expect_stdout(&output, 0)).unwrap();
     assert_eq!(item["event"]["id"], "q-mine");
     assert_eq!(item["reason"], "unauthorized");
 }
@@ -108,20 +111,20 @@ fn a_server_without_the_route_is_an_error() {
         ("200 OK", "<h1>Welcome</h1>"),
         ("200 OK", "{}"),
     ] {
-        let server = fixed_server(status, body);
-        let output = client(server.address, None, &["questions"]).output().unwrap();
-        assert_eq!(printed(&output, 1), "");
+        let server = fixed_response_server(status, body);
+        let output = client_command(server.address, None, &["questions"]).output().unwrap();
+        assert_eq!(expect_stdout(&output, 1), "");
         assert!(String::from_utf8_lossy(&output.stderr).contains("does not list open questions"), "{output:?}");
     }
 }
 
 #[test]
 fn an_overflow_of_the_relays_table_is_reported() {
-    let relay = Relay::plain();
+    let relay = Relay::start_default();
     let ask = |seq: u64| question("s", &json!({"id": format!("q{seq}"), "seq": seq}));
     relay.publish(&(0..201).map(ask).collect::<Vec<_>>());
     let output = run(&relay, &["questions"]);
-    assert_eq!(printed(&output, 0).lines().count(), 200);
+    assert_eq!(expect_stdout(&output, 0).lines().count(), 200);
     assert!(String::from_utf8_lossy(&output.stderr).contains("may be incomplete"), "{output:?}");
 }
 
@@ -132,17 +135,17 @@ fn a_terminal_shows_how_to_answer_and_no_control_characters() {
     let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CORES", 1));
     let hostile = json!({"agent": "a\u{9b}", "data": {"prompt": "x\u{1b}[2J\ny\u{202e}", "respond_via": ["oob"]}});
     relay.publish(&[question("t\n", &hostile), question("gone", &json!({}))]);
-    let mut agent = Ws::hello_with(&relay, "emitter", "coder", ANSWERS);
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS);
     let options = json!([{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}]);
-    agent.text(question("s1", &json!({"data": {"prompt": "Run the migration?", "options": options}})));
-    wait_until("the question is answerable", || listed(&relay, &[])[0]["answerable"] == true);
+    agent.send_text(question("s1", &json!({"data": {"prompt": "Run the migration?", "options": options}})));
+    wait_until("the question is answerable", || list_questions(&relay, &[])[0]["answerable"] == true);
 
     let on_terminal = |flags: &str| {
         let line = format!("'{}' questions {flags}", Relay::binary().display());
         let mut command = Command::new(&script);
         command.env("AEP_URL", format!("http://{}", relay.address())).env("AEP_TOKEN", TOKEN);
         let output = command.args(["-qec", &line, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
-        printed(&output, 0).replace("\r\n", "\n")
+        expect_stdout(&output, 0).replace("\r\n", "\n")
     };
     let expected = r"SESSION  ID      AGENT    AGE  ANSWERABLE
 s1       q-s1    coder    -    yes
@@ -158,7 +161,7 @@ t\n      q-t\n   a\u009b  -    no: it waits in the agent's terminal
     let json = on_terminal("--json");
     assert!(json.is_ascii(), "{json}");
     let items: Vec<Value> = json.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(items, listed(&relay, &[]));
+    assert_eq!(items, list_questions(&relay, &[]));
 
     let an_hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
     relay.publish(&[question("old", &json!({"time": humantime::format_rfc3339(an_hour_ago).to_string()}))]);

@@ -6,12 +6,12 @@ use super::*;
 use crate::support::proxy::{Proxy, read_http_head};
 
 /// Returns event `seq` of `session`, which happened `second` seconds into a minute.
-fn timed(session: &str, seq: u64, second: u64) -> EventBuilder {
-    event(session, seq).text("time", &format!("2026-01-01T12:00:{second:02}Z"))
+fn timed_event(session: &str, seq: u64, second: u64) -> EventBuilder {
+    event(session, seq).string_field("time", &format!("2026-01-01T12:00:{second:02}Z"))
 }
 
 /// Starts a proxy that hides the relay's extensions, as if it were another AEP relay.
-fn without_extensions(relay: &Relay) -> SocketAddr {
+fn proxy_without_extensions(relay: &Relay) -> SocketAddr {
     let relay = relay.address();
     start_proxy(move |line| {
         (!["/.well-known", "/history", "cursor="].iter().any(|part| line.contains(part))).then_some(relay)
@@ -34,34 +34,34 @@ fn start_proxy(route: impl Fn(&str) -> Option<SocketAddr> + Send + Sync + 'stati
 }
 
 #[track_caller]
-fn lines(address: SocketAddr, arguments: &[&str]) -> Vec<String> {
-    let output = client(address, None, &[&["tail"], arguments].concat()).output().unwrap();
+fn output_lines(address: SocketAddr, arguments: &[&str]) -> Vec<String> {
+    let output = client_command(address, None, &[&["tail"], arguments].concat()).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
-    printed(&output, 0).lines().map(str::to_owned).collect()
+    expect_stdout(&output, 0).lines().map(str::to_owned).collect()
 }
 
 #[test]
 fn last_prints_the_latest_matching_events_of_all_sessions_and_then_follows() {
     for has_cursors in [true, false] {
-        let relay = Relay::plain();
-        let address = if has_cursors { relay.address() } else { without_extensions(&relay) };
+        let relay = Relay::start_default();
+        let address = if has_cursors { relay.address() } else { proxy_without_extensions(&relay) };
         let kind = |second: u64| if second < 6 { "run.failed" } else { "run.started" };
-        let sent =
-            (0..12).map(|second| timed(["a", "b", "c"][second as usize % 3], second / 3, second).kind(kind(second)));
+        let sent = (0..12)
+            .map(|second| timed_event(["a", "b", "c"][second as usize % 3], second / 3, second).kind(kind(second)));
         let sent: Vec<String> = sent.map(|event| event.build()).collect();
         sent.iter().for_each(|event| relay.publish(&[event]));
-        assert_eq!(lines(address, &["--last=4", "--no-follow"]), sent[8..]);
-        assert_eq!(lines(address, &["--last=99", "--no-follow"]), sent);
-        assert_eq!(lines(address, &["--last=2", "--no-follow", "--type=run.failed"]), sent[4..6]);
-        assert_eq!(lines(address, &["--last=2", "--no-follow", "--session=a"]), [&*sent[6], &*sent[9]]);
-        assert_eq!(lines(address, &["--last=4", "-n=1"]), sent[8..9]);
+        assert_eq!(output_lines(address, &["--last=4", "--no-follow"]), sent[8..]);
+        assert_eq!(output_lines(address, &["--last=99", "--no-follow"]), sent);
+        assert_eq!(output_lines(address, &["--last=2", "--no-follow", "--type=run.failed"]), sent[4..6]);
+        assert_eq!(output_lines(address, &["--last=2", "--no-follow", "--session=a"]), [&*sent[6], &*sent[9]]);
+        assert_eq!(output_lines(address, &["--last=4", "-n=1"]), sent[8..9]);
 
-        let mut tail = Running::start(client(address, None, &["tail", "--last=1", "-n=3"]));
-        tail.wait_for(1);
-        let live = [timed("a", 4, 20).build(), timed("new", 0, 21).build()];
+        let mut tail = RunningCommand::start(client_command(address, None, &["tail", "--last=1", "-n=3"]));
+        tail.wait_for_lines(1);
+        let live = [timed_event("a", 4, 20).build(), timed_event("new", 0, 21).build()];
         for (event, count) in live.iter().zip(2..) {
             relay.publish(&[event]);
-            tail.wait_for(count);
+            tail.wait_for_lines(count);
         }
         assert_eq!((tail.status(), tail.lines()), (Some(0), [&sent[11..], &live].concat()));
     }
@@ -69,34 +69,34 @@ fn last_prints_the_latest_matching_events_of_all_sessions_and_then_follows() {
 
 #[test]
 fn last_reads_more_than_one_page_of_history() {
-    let relay = Relay::plain();
-    let sent = numbered("s", 0..1500);
+    let relay = Relay::start_default();
+    let sent = numbered_events("s", 0..1500);
     relay.publish(&sent);
-    assert_eq!(lines(relay.address(), &["--last=1200", "--no-follow"]), sent[300..]);
+    assert_eq!(output_lines(relay.address(), &["--last=1200", "--no-follow"]), sent[300..]);
 }
 
 #[test]
 fn no_follow_exports_what_is_retained_and_continues_from_a_positions_file() {
     for has_cursors in [true, false] {
-        let relay = Relay::plain();
-        let address = if has_cursors { relay.address() } else { without_extensions(&relay) };
-        let sent = numbered("s", 0..6);
+        let relay = Relay::start_default();
+        let address = if has_cursors { relay.address() } else { proxy_without_extensions(&relay) };
+        let sent = numbered_events("s", 0..6);
         relay.publish(&sent[..4]);
-        assert_eq!(lines(address, &["--no-follow"]), sent[..4]);
-        assert_eq!(lines(address, &["--no-follow", "--from=s:0:1"]), sent[2..4]);
+        assert_eq!(output_lines(address, &["--no-follow"]), sent[..4]);
+        assert_eq!(output_lines(address, &["--no-follow", "--from=s:0:1"]), sent[2..4]);
 
-        let path = crate::support::scratch("export");
+        let path = crate::support::scratch_path("export");
         let export = ["--no-follow", "--positions", path.to_str().unwrap()];
-        assert_eq!(lines(address, &[&export[..], &["-n=1"]].concat()), sent[..1]);
-        assert_eq!(lines(address, &export), sent[1..4]);
-        assert_eq!(lines(address, &export), [""; 0]);
+        assert_eq!(output_lines(address, &[&export[..], &["-n=1"]].concat()), sent[..1]);
+        assert_eq!(output_lines(address, &export), sent[1..4]);
+        assert_eq!(output_lines(address, &export), [""; 0]);
         relay.publish(&sent[4..]);
-        assert_eq!(lines(address, &export), sent[4..]);
-        let output = client(address, None, &["pub", "--type=run.started", "--session=s"]).output().unwrap();
-        assert!(printed(&output, 0).contains(r#""seq":6"#));
+        assert_eq!(output_lines(address, &export), sent[4..]);
+        let output = client_command(address, None, &["pub", "--type=run.started", "--session=s"]).output().unwrap();
+        assert!(expect_stdout(&output, 0).contains(r#""seq":6"#));
     }
-    let output = client(free_address(), None, &["tail", "--no-follow"]).output().unwrap();
-    assert_eq!(printed(&output, 1), "", "an export does not wait for a relay");
+    let output = client_command(free_address(), None, &["tail", "--no-follow"]).output().unwrap();
+    assert_eq!(expect_stdout(&output, 1), "", "an export does not wait for a relay");
 }
 
 #[test]
@@ -104,35 +104,35 @@ fn a_saved_cursor_repeats_no_event_and_reports_a_session_that_came_and_went() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SESSIONS", 1);
     });
-    let path = crate::support::scratch("cursor");
+    let path = crate::support::scratch_path("cursor");
     let export = ["--no-follow", "--positions", path.to_str().unwrap()];
     // A position cannot say that an event without `seq` was seen.
-    let sent = [event("s", 0).build(), unplaced("attention.routed", "s").build()];
+    let sent = [event("s", 0).build(), event_without_seq("attention.routed", "s").build()];
     relay.publish(&sent);
-    assert_eq!(lines(relay.address(), &export), sent);
-    assert_eq!(lines(relay.address(), &export), [""; 0]);
+    assert_eq!(output_lines(relay.address(), &export), sent);
+    assert_eq!(output_lines(relay.address(), &export), [""; 0]);
     let kept = event("kept", 0).build();
     relay.publish(&[event("evicted", 0).build()]);
     relay.publish(&[&kept]);
     let output = run(&relay, &[&["tail"], &export[..]].concat());
-    assert_eq!(printed(&output, 0).trim_end(), kept);
+    assert_eq!(expect_stdout(&output, 0).trim_end(), kept);
     assert!(String::from_utf8_lossy(&output.stderr).starts_with("aep-relay: gap: "), "{output:?}");
 }
 
 #[test]
 fn a_tail_without_cursors_resumes_by_position_after_a_restart() {
-    let mut relay = Relay::plain();
-    let tail = Running::start(client(without_extensions(&relay), None, &["tail", "--from=all"]));
-    let sent = [numbered("s", 0..3), numbered("new", 0..1)].concat();
+    let mut relay = Relay::start_default();
+    let tail = RunningCommand::start(client_command(proxy_without_extensions(&relay), None, &["tail", "--from=all"]));
+    let sent = [numbered_events("s", 0..3), numbered_events("new", 0..1)].concat();
     relay.publish(&sent[..2]);
-    tail.wait_for(2);
+    tail.wait_for_lines(2);
     let port = relay.address().port();
-    assert!(relay.term().success());
+    assert!(relay.terminate().success());
     let relay = Relay::start(|options| {
         options.env("AEP_PORT", port);
     });
     relay.publish(&sent[1..]);
-    tail.wait_for(4);
+    tail.wait_for_lines(4);
     assert_eq!(tail.lines().iter().collect::<BTreeSet<_>>(), sent.iter().collect());
 }
 
@@ -156,73 +156,78 @@ fn tail_keeps_its_cursor_through_a_restart_behind_a_proxy_that_answers_404() {
             *refusals = refusals.saturating_sub(1);
             is_up.then_some(*address)
         });
-        let tail = Running::start(client(proxy, None, &[&["tail"], transport].concat()));
-        wait_until("tail has subscribed", || relay.count("subscribers") == 1);
+        let tail = RunningCommand::start(client_command(proxy, None, &[&["tail"], transport].concat()));
+        wait_until("tail has subscribed", || relay.health_count("subscribers") == 1);
         let sent = [event("old", 0).build(), event("new", 0).build()];
         relay.publish(&sent[..1]);
-        tail.wait_for(1);
+        tail.wait_for_lines(1);
 
         // The proxy holds requests until the new relay has an event that only a cursor can find.
         let mut held = upstream.lock().unwrap();
-        relay.term();
+        relay.terminate();
         let relay = start();
         relay.publish(&sent[1..]);
         *held = (relay.address(), refusals);
         drop(held);
-        tail.wait_for(2);
+        tail.wait_for_lines(2);
         assert_eq!(tail.lines(), sent);
     }
 }
 
 #[test]
 fn tail_fails_if_its_first_request_gets_404() {
-    let mut tail = Running::start(client(start_proxy(|_| None), None, &["tail"]));
+    let mut tail = RunningCommand::start(client_command(start_proxy(|_| None), None, &["tail"]));
     assert_eq!(tail.status(), Some(1));
     tail.wait_for_notice("status 404");
 }
 
 #[test]
 fn tail_continues_by_position_if_its_relay_returns_without_cursors() {
-    let (mut first, second) = (Relay::plain(), Relay::plain());
+    let (mut first, second) = (Relay::start_default(), Relay::start_default());
     let upstream = Arc::new(Mutex::new(first.address()));
     let shared = Arc::clone(&upstream);
-    let tail = Running::start(client(start_proxy(move |_| Some(*shared.lock().unwrap())), None, &["tail"]));
-    wait_until("tail has subscribed", || first.count("subscribers") == 1);
-    let sent = numbered("s", 0..2);
+    let tail =
+        RunningCommand::start(client_command(start_proxy(move |_| Some(*shared.lock().unwrap())), None, &["tail"]));
+    wait_until("tail has subscribed", || first.health_count("subscribers") == 1);
+    let sent = numbered_events("s", 0..2);
     first.publish(&sent[..1]);
-    tail.wait_for(1);
+    tail.wait_for_lines(1);
     second.publish(&sent);
-    *upstream.lock().unwrap() = without_extensions(&second);
-    first.term();
-    tail.wait_for(2);
+    *upstream.lock().unwrap() = proxy_without_extensions(&second);
+    first.terminate();
+    tail.wait_for_lines(2);
     assert_eq!(tail.lines(), sent);
 }
 
 #[test]
 fn last_finds_the_latest_events_in_sessions_that_are_not_the_most_recently_active() {
-    let relay = Relay::plain();
-    let latest = [timed("idle", 0, 40).build(), timed("quiet", 0, 41).build()];
+    let relay = Relay::start_default();
+    let latest = [timed_event("idle", 0, 40).build(), timed_event("quiet", 0, 41).build()];
     relay.publish(&latest);
-    relay.publish(&[(0, 59), (1, 1), (2, 2)].map(|(seq, second)| timed("set back", seq, second).build()));
-    (10..30).for_each(|second| relay.publish(&[timed(&format!("s{second}"), 0, second).build()]));
+    relay.publish(&[(0, 59), (1, 1), (2, 2)].map(|(seq, second)| timed_event("set back", seq, second).build()));
+    (10..30).for_each(|second| relay.publish(&[timed_event(&format!("s{second}"), 0, second).build()]));
     let address = relay.address();
     let refuses_whole_list =
         start_proxy(move |line| (!line.contains("limit=1000") || line.contains("since=")).then_some(address));
-    assert_eq!(lines(refuses_whole_list, &["--last=2", "--no-follow"]), latest);
+    assert_eq!(output_lines(refuses_whole_list, &["--last=2", "--no-follow"]), latest);
 }
 
 #[test]
 fn a_new_positions_file_records_the_stored_sessions_without_a_replay() {
-    let relay =
-        Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", scratch("data").display()));
-    relay.publish(&numbered("a", 0..3));
-    relay.publish(&[event("b", 7).build(), unplaced("attention.routed", "b").build()]);
-    let (address, path) = (relay.address(), scratch("positions"));
+    let relay = Relay::start(|options| {
+        _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", scratch_path("data").display())
+    });
+    relay.publish(&numbered_events("a", 0..3));
+    relay.publish(&[event("b", 7).build(), event_without_seq("attention.routed", "b").build()]);
+    let (address, path) = (relay.address(), scratch_path("positions"));
     let refuses_replay = start_proxy(move |line| (!line.contains("live=0")).then_some(address));
-    let mut tail =
-        Running::start(client(refuses_replay, None, &["tail", "-n=1", "--positions", path.to_str().unwrap()]));
-    wait_until("tail has subscribed", || relay.count("subscribers") == 1);
-    let live = numbered("c", 0..1);
+    let mut tail = RunningCommand::start(client_command(
+        refuses_replay,
+        None,
+        &["tail", "-n=1", "--positions", path.to_str().unwrap()],
+    ));
+    wait_until("tail has subscribed", || relay.health_count("subscribers") == 1);
+    let live = numbered_events("c", 0..1);
     relay.publish(&live);
     assert_eq!((tail.status(), tail.lines()), (Some(0), live));
     let saved: Vec<serde_json::Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
@@ -232,17 +237,19 @@ fn a_new_positions_file_records_the_stored_sessions_without_a_replay() {
 
 #[test]
 fn a_new_positions_file_reads_a_session_only_back_to_its_last_position() {
-    let relay =
-        Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", scratch("data").display()));
-    relay.publish(&numbered("a", 0..2500));
+    let relay = Relay::start(|options| {
+        _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", scratch_path("data").display())
+    });
+    relay.publish(&numbered_events("a", 0..2500));
     relay.publish(&Vec::from_iter(
-        (0..25).map(|number| unplaced("attention.routed", "a").id(&format!("routed-{number}")).build()),
+        (0..25).map(|number| event_without_seq("attention.routed", "a").id(&format!("routed-{number}")).build()),
     ));
-    let (address, path, (sender, requests)) = (relay.address(), scratch("positions"), std::sync::mpsc::channel());
+    let (address, path, (sender, requests)) = (relay.address(), scratch_path("positions"), std::sync::mpsc::channel());
     let proxy = start_proxy(move |line| sender.send(line.to_owned()).ok().map(|()| address));
-    let mut tail = Running::start(client(proxy, None, &["tail", "-n=1", "--positions", path.to_str().unwrap()]));
-    wait_until("tail has subscribed", || relay.count("subscribers") == 1);
-    relay.publish(&numbered("b", 0..1));
+    let mut tail =
+        RunningCommand::start(client_command(proxy, None, &["tail", "-n=1", "--positions", path.to_str().unwrap()]));
+    wait_until("tail has subscribed", || relay.health_count("subscribers") == 1);
+    relay.publish(&numbered_events("b", 0..1));
     assert_eq!(tail.status(), Some(0));
     assert_eq!(requests.try_iter().filter(|line| line.contains("&session=a")).count(), 2);
     let saved: Vec<serde_json::Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();

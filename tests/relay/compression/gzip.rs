@@ -22,8 +22,8 @@ pub struct GzipStream {
 impl GzipStream {
     pub fn open(mut http: Http, target: &str) -> Self {
         http.send(request("GET", target, &[GZIP], b""));
-        let head = http.response_head();
-        assert_eq!((head.status, head.field("content-encoding")), (200, Some("gzip")), "{head:?}");
+        let head = http.read_response_head();
+        assert_eq!((head.status, head.header("content-encoding")), (200, Some("gzip")), "{head:?}");
         assert!(head.fields.contains(&("vary".into(), "accept-encoding".into())), "{head:?}");
         let decoder = GzDecoder::new(Vec::new());
         let mut stream = Self { http, decoder, messages: VecDeque::new(), wire_bytes: 0, plain_bytes: 0 };
@@ -34,7 +34,7 @@ impl GzipStream {
     /// Returns the next message. At the end of the body, verifies the gzip trailer and returns `None`.
     pub fn next(&mut self) -> Option<String> {
         while self.messages.is_empty() {
-            let Some(chunk) = self.http.chunk() else {
+            let Some(chunk) = self.http.read_chunk() else {
                 self.decoder.try_finish().expect("the CRC and the length match");
                 assert!(self.decoder.get_ref().is_empty(), "the stream ends with a whole message");
                 return None;
@@ -54,14 +54,14 @@ impl GzipStream {
     }
 
     /// Returns the next event, or `None` at the end of the body.
-    pub fn event(&mut self) -> Option<String> {
+    pub fn next_event(&mut self) -> Option<String> {
         std::iter::from_fn(|| self.next()).find_map(|message| Some(message.split_once("data: ")?.1.trim_end().into()))
     }
 
     #[track_caller]
     pub fn expect(&mut self, events: &[String]) {
         for event in events {
-            assert!(self.event().as_ref() == Some(event), "expected {event:.200}");
+            assert!(self.next_event().as_ref() == Some(event), "expected {event:.200}");
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use crate::support::{Http, Relay, query, request};
+use crate::support::{Http, Relay, path_with_query, request};
 
 /// A message of a cursor stream that a script would see, or the marker that ends a replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Received {
+pub enum CursorMessage {
     Event(String),
     Notice(String, Value),
     Live,
@@ -22,17 +22,17 @@ pub struct CursorStream {
 
 /// The outcome of a replay.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Replayed {
+pub struct ReplayResult {
     /// The reasons of the gap notices.
     pub gaps: Vec<String>,
     /// Sorted, because sessions have no defined order.
     pub events: Vec<String>,
 }
 
-pub fn replayed(gaps: &[&str], events: &[String]) -> Replayed {
+pub fn replay_result(gaps: &[&str], events: &[String]) -> ReplayResult {
     let mut events = events.to_vec();
     events.sort();
-    Replayed { gaps: gaps.iter().map(ToString::to_string).collect(), events }
+    ReplayResult { gaps: gaps.iter().map(ToString::to_string).collect(), events }
 }
 
 impl CursorStream {
@@ -43,25 +43,25 @@ impl CursorStream {
         let mut fields = fields.to_vec();
         fields.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
         let mut http = Http::connect(relay);
-        http.send(request("GET", &query("/stream", parameters), &fields, b""));
+        http.send(request("GET", &path_with_query("/stream", parameters), &fields, b""));
         Self::accept(http)
     }
 
     /// Reads the response up to its opening id.
     #[track_caller]
     pub fn accept(mut http: Http) -> Self {
-        assert_eq!(http.response_head().status, 200);
-        assert_eq!(http.chunk().unwrap(), b": open\n\n");
+        assert_eq!(http.read_response_head().status, 200);
+        assert_eq!(http.read_chunk().unwrap(), b": open\n\n");
         let mut stream = Self { http, cursor: String::new() };
-        assert_eq!(stream.message(), Some(Received::Cursor));
+        assert_eq!(stream.next_message(), Some(CursorMessage::Cursor));
         stream
     }
 
     /// Opens a stream at `now` and waits until it is live.
     #[track_caller]
-    pub fn now(relay: &Relay, filter: &str) -> Self {
+    pub fn open_at_now(relay: &Relay, filter: &str) -> Self {
         let mut stream = Self::open(relay, &[("cursor", "now"), ("filter", filter)], &[]);
-        assert_eq!(stream.replay(), Replayed::default());
+        assert_eq!(stream.read_replay(), ReplayResult::default());
         stream
     }
 
@@ -73,10 +73,10 @@ impl CursorStream {
 
     /// Returns the next message other than `: ping`, or `None` at the end of the stream.
     #[track_caller]
-    pub fn message(&mut self) -> Option<Received> {
-        let mut chunk = self.http.chunk()?;
+    pub fn next_message(&mut self) -> Option<CursorMessage> {
+        let mut chunk = self.http.read_chunk()?;
         while chunk == b": ping\n\n" {
-            chunk = self.http.chunk()?;
+            chunk = self.http.read_chunk()?;
         }
         let text = String::from_utf8(chunk).unwrap();
         let mut lines: Vec<&str> = text.strip_suffix("\n\n").unwrap().split('\n').collect();
@@ -88,27 +88,27 @@ impl CursorStream {
         lines.retain(|line| !line.starts_with("retry: "));
         let field = |line: &str, name| line.strip_prefix(name).unwrap_or_else(|| panic!("{text:?}")).to_owned();
         Some(match lines[..] {
-            [] => Received::Cursor,
-            [": live"] => Received::Live,
-            [data] => Received::Event(field(data, "data: ")),
-            [name, data] => Received::Notice(field(name, "event: "), field(data, "data: ").parse().unwrap()),
+            [] => CursorMessage::Cursor,
+            [": live"] => CursorMessage::Live,
+            [data] => CursorMessage::Event(field(data, "data: ")),
+            [name, data] => CursorMessage::Notice(field(name, "event: "), field(data, "data: ").parse().unwrap()),
             _ => panic!("not a message of a cursor stream: {text:?}"),
         })
     }
 
     /// Reads up to the end of the replay. Checks that gap notices come first.
     #[track_caller]
-    pub fn replay(&mut self) -> Replayed {
-        let mut replayed = Replayed::default();
+    pub fn read_replay(&mut self) -> ReplayResult {
+        let mut replayed = ReplayResult::default();
         loop {
-            match self.message().unwrap() {
-                Received::Event(event) => replayed.events.push(event),
-                Received::Notice(name, data) if name == "gap" && replayed.events.is_empty() => {
+            match self.next_message().unwrap() {
+                CursorMessage::Event(event) => replayed.events.push(event),
+                CursorMessage::Notice(name, data) if name == "gap" && replayed.events.is_empty() => {
                     replayed.gaps.push(data["reason"].as_str().unwrap().to_owned());
                 }
-                Received::Notice(name, data) if name == "closing" && data["reason"] == "replay-complete" => break,
-                Received::Live => break,
-                Received::Cursor => {}
+                CursorMessage::Notice(name, data) if name == "closing" && data["reason"] == "replay-complete" => break,
+                CursorMessage::Live => break,
+                CursorMessage::Cursor => {}
                 other => panic!("{other:?} in a replay"),
             }
         }
@@ -118,12 +118,12 @@ impl CursorStream {
 
     /// Returns the next `count` live events, sorted.
     #[track_caller]
-    pub fn events(&mut self, count: usize) -> Vec<String> {
+    pub fn read_events(&mut self, count: usize) -> Vec<String> {
         let mut events = Vec::new();
         while events.len() < count {
-            match self.message().unwrap() {
-                Received::Event(event) => events.push(event),
-                other => assert_eq!(other, Received::Cursor),
+            match self.next_message().unwrap() {
+                CursorMessage::Event(event) => events.push(event),
+                other => assert_eq!(other, CursorMessage::Cursor),
             }
         }
         events.sort();

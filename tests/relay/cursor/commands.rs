@@ -7,16 +7,17 @@ use crate::support::{Relay, Ws, command, event};
 /// Stalls an agent and an observer on `relay`, which both follow a cursor, while `source` receives a burst and a
 /// command. Checks that each gets every event and the command once.
 pub(super) fn check_command_during_catch_up(relay: &Relay, source: &Relay) {
-    let mut agent = Ws::narrow(relay, "both", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    agent.text(event("s", 0).build());
-    agent.sync();
-    let mut observer = Ws::narrow(relay, "consumer", "dashboard", "{}");
+    let mut agent =
+        Ws::connect_with_small_buffer(relay, "both", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    agent.send_text(event("s", 0).build());
+    agent.sync_with_ping();
+    let mut observer = Ws::connect_with_small_buffer(relay, "consumer", "dashboard", "{}");
     agent.subscribe("all", r#""cursor":"now""#);
     observer.subscribe("all", r#""cursor":"now""#);
     let (padding, mut sent) = ("x".repeat(20_000), Vec::new());
     let publish = |sent: &mut Vec<String>| {
         let seq = sent.len() as u64 + 1;
-        let events = ["s", "t", "u", "v"].map(|session| event(session, seq).text("pad", &padding).build());
+        let events = ["s", "t", "u", "v"].map(|session| event(session, seq).string_field("pad", &padding).build());
         source.publish(&events);
         sent.extend(events);
     };
@@ -25,26 +26,27 @@ pub(super) fn check_command_during_catch_up(relay: &Relay, source: &Relay) {
         publish(&mut sent);
     }
     (0..10).for_each(|_| publish(&mut sent));
-    let (mut sender, cancel) = (Ws::hello(source, "consumer", "controller"), command("control.cancel", "s").build());
-    sender.text(&cancel);
-    sender.sync();
+    let (mut sender, cancel) =
+        (Ws::connect_as(source, "consumer", "controller"), command("control.cancel", "s").build());
+    sender.send_text(&cancel);
+    sender.sync_with_ping();
     sent.push(cancel.clone());
     publish(&mut sent);
 
     let read = |client: &mut Ws| -> Vec<String> {
-        let messages = std::iter::repeat_with(|| client.message());
+        let messages = std::iter::repeat_with(|| client.read_text());
         messages.filter(|message| !message.starts_with(r#"{"type":"cursor""#)).take(sent.len()).collect()
     };
-    assert!(by_session(read(&mut observer)) == by_session(sent.clone()), "the observer's events differ");
+    assert!(group_by_session(read(&mut observer)) == group_by_session(sent.clone()), "the observer's events differ");
     // The agent gets its command at once, ahead of the events that wait.
     let mut received = read(&mut agent);
     received.remove(received.iter().position(|message| *message == cancel).expect("the command arrives"));
     sent.retain(|message| *message != cancel);
-    assert!(by_session(received) == by_session(sent), "the agent's events differ");
+    assert!(group_by_session(received) == group_by_session(sent), "the agent's events differ");
 }
 
 /// Groups events by session, and keeps their order within each.
-fn by_session(mut events: Vec<String>) -> Vec<String> {
+fn group_by_session(mut events: Vec<String>) -> Vec<String> {
     events.sort_by_cached_key(|event| event.parse::<Value>().unwrap()["session"].to_string());
     events
 }

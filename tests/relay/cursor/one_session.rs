@@ -9,10 +9,10 @@ const OTHERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 /// Reads a stream up to the first message that `is_last` accepts, and checks the length of every cursor.
 #[track_caller]
-fn read_until(stream: &mut CursorStream, is_last: impl Fn(&Received) -> bool) {
+fn read_until(stream: &mut CursorStream, is_last: impl Fn(&CursorMessage) -> bool) {
     loop {
         assert_eq!(stream.cursor.len(), CURSOR_LENGTH, "{}", stream.cursor);
-        if is_last(&stream.message().unwrap()) {
+        if is_last(&stream.next_message().unwrap()) {
             return assert_eq!(stream.cursor.len(), CURSOR_LENGTH, "{}", stream.cursor);
         }
     }
@@ -22,7 +22,7 @@ fn read_until(stream: &mut CursorStream, is_last: impl Fn(&Received) -> bool) {
 fn cursor_lengths(ws: &mut Ws, is_last: impl Fn(&Value) -> bool) -> Vec<usize> {
     let mut lengths = Vec::new();
     loop {
-        let frame = ws.json();
+        let frame = ws.read_json();
         lengths.extend(frame["cursor"].as_str().map(str::len));
         if is_last(&frame) {
             return lengths;
@@ -33,29 +33,29 @@ fn cursor_lengths(ws: &mut Ws, is_last: impl Fn(&Value) -> bool) -> Vec<usize> {
 #[test]
 fn every_cursor_of_an_sse_stream_has_the_same_length_on_any_number_of_cores() {
     for cores in CORES {
-        let relay = relay(&[("AEP_CORES", cores), ("AEP_HEARTBEAT", "1")]);
+        let relay = start_relay(&[("AEP_CORES", cores), ("AEP_HEARTBEAT", "1")]);
         relay.publish(&events(&["mine", "a", "b"], 0..3));
         let mut export = CursorStream::open(&relay, &[("cursor", "start"), ("filter", FILTER), ("live", "0")], &[]);
-        read_until(&mut export, |message| matches!(message, Received::Notice(..)));
+        read_until(&mut export, |message| matches!(message, CursorMessage::Notice(..)));
         let mut stream = CursorStream::open(&relay, &[("cursor", "start"), ("filter", FILTER)], &[]);
-        read_until(&mut stream, |message| *message == Received::Live);
+        read_until(&mut stream, |message| *message == CursorMessage::Live);
         relay.publish(&events(&["mine"], 3..4));
-        read_until(&mut stream, |message| matches!(message, Received::Event(_)));
+        read_until(&mut stream, |message| matches!(message, CursorMessage::Event(_)));
         // These events cause a heartbeat.
         relay.publish(&events(&OTHERS, 3..4));
-        read_until(&mut stream, |message| *message == Received::Cursor);
+        read_until(&mut stream, |message| *message == CursorMessage::Cursor);
         relay.signal("TERM");
-        read_until(&mut stream, |message| matches!(message, Received::Notice(..)));
+        read_until(&mut stream, |message| matches!(message, CursorMessage::Notice(..)));
     }
 }
 
 #[test]
 fn every_cursor_of_a_websocket_has_the_same_length_on_any_number_of_cores() {
     for cores in CORES {
-        let relay = relay(&[("AEP_CORES", cores)]);
+        let relay = start_relay(&[("AEP_CORES", cores)]);
         // This replay is long enough to have cursors between its events.
         relay.publish(&events(&["mine", "a", "b"], 0..200));
-        let mut ws = Ws::hello(&relay, "consumer", "dashboard");
+        let mut ws = Ws::connect_as(&relay, "consumer", "dashboard");
         ws.subscribe("mine", &format!(r#""filter":{FILTER},"cursor":"start""#));
         let mut lengths = cursor_lengths(&mut ws, |frame| frame["live"] == true);
         relay.publish(&events(&["mine"], 200..201));
@@ -75,35 +75,36 @@ fn an_events_cursor_resumes_exactly_with_any_filter_also_after_a_restart_with_ot
         let snapshot = SnapshotFile::new(store);
         let directory = snapshot.0.parent().unwrap().to_str().unwrap();
         let start = |cores| match store {
-            "snapshot" => snapshot.relay(&[("AEP_CORES", cores)]),
-            _ => relay(&[("AEP_CORES", cores), ("AEP_HISTORY", "on"), ("AEP_DATA_DIR", directory)]),
+            "snapshot" => snapshot.start_relay(&[("AEP_CORES", cores)]),
+            _ => start_relay(&[("AEP_CORES", cores), ("AEP_HISTORY", "on"), ("AEP_DATA_DIR", directory)]),
         };
         let mut relay = start(cores);
-        let mut stream = CursorStream::now(&relay, FILTER);
+        let mut stream = CursorStream::open_at_now(&relay, FILTER);
         relay.publish(&events(&OTHERS, 0..2));
         // This session's owner gets far more events than the others.
         relay.publish(&events(&["mine"], 0..50));
-        stream.events(50);
+        stream.read_events(50);
         let (others, mine) = (events(&OTHERS, 2..4), events(&["mine"], 50..52));
         let all = [others, mine.clone()].concat();
         relay.publish(&all);
         let CursorStream { cursor, .. } = { stream };
         let check = |relay: &Relay| {
             for (filter, missed) in [(FILTER, &mine), ("{}", &all)] {
-                let replay = CursorStream::resume(relay, filter, &cursor).replay();
-                assert_eq!(replay, replayed(&[], missed), "{store}, from {cores} cores");
+                let replay = CursorStream::resume(relay, filter, &cursor).read_replay();
+                assert_eq!(replay, replay_result(&[], missed), "{store}, from {cores} cores");
             }
         };
         check(&relay);
-        assert!(relay.term().success());
+        assert!(relay.terminate().success());
         check(&start(next_cores));
     }
 }
 
 #[test]
 fn streams_of_one_session_with_and_without_chunks_each_get_their_own_framing() {
-    let relay = relay(&[("AEP_CORES", "2")]);
-    let request = format!("GET {} HTTP/1.0\r\n\r\n", query("/stream", &[("cursor", "now"), ("filter", FILTER)]));
+    let relay = start_relay(&[("AEP_CORES", "2")]);
+    let request =
+        format!("GET {} HTTP/1.0\r\n\r\n", path_with_query("/stream", &[("cursor", "now"), ("filter", FILTER)]));
     let open_unchunked = || {
         let mut http = Http::connect(&relay);
         http.send(&request);
@@ -111,11 +112,11 @@ fn streams_of_one_session_with_and_without_chunks_each_get_their_own_framing() {
         http
     };
     // Each core gets consumers of both kinds.
-    let mut streams: Vec<_> = (0..16).map(|_| (CursorStream::now(&relay, FILTER), open_unchunked())).collect();
+    let mut streams: Vec<_> = (0..16).map(|_| (CursorStream::open_at_now(&relay, FILTER), open_unchunked())).collect();
     let sent = events(&["mine"], 0..3);
     relay.publish(&sent);
     for (chunked, unchunked) in &mut streams {
-        assert_eq!(chunked.events(sent.len()), sent);
+        assert_eq!(chunked.read_events(sent.len()), sent);
         for event in &sent {
             let message = String::from_utf8(unchunked.read_through(b"\n\n").unwrap()).unwrap();
             assert_eq!(message.strip_prefix("id: ").unwrap()[CURSOR_LENGTH..], format!("\ndata: {event}\n\n"));
@@ -125,17 +126,18 @@ fn streams_of_one_session_with_and_without_chunks_each_get_their_own_framing() {
 
 #[test]
 fn a_consumer_of_one_session_does_not_shorten_the_cursors_of_other_consumers() {
-    let relay = relay(&[("AEP_CORES", "2")]);
+    let relay = start_relay(&[("AEP_CORES", "2")]);
     // Each core gets consumers of both kinds.
-    let mut streams: Vec<_> = (0..16).map(|_| [FILTER, "{}"].map(|filter| CursorStream::now(&relay, filter))).collect();
-    let mut ws = Ws::hello(&relay, "consumer", "dashboard");
+    let mut streams: Vec<_> =
+        (0..16).map(|_| [FILTER, "{}"].map(|filter| CursorStream::open_at_now(&relay, filter))).collect();
+    let mut ws = Ws::connect_as(&relay, "consumer", "dashboard");
     for session in ["mine", "a"] {
         ws.subscribe(session, &format!(r#""filter":{{"session":"{session}"}},"cursor":"now""#));
         cursor_lengths(&mut ws, |frame| frame["live"] == true);
     }
     relay.publish(&events(&["mine"], 0..1));
     for pair in &mut streams {
-        pair.iter_mut().for_each(|stream| _ = stream.events(1));
+        pair.iter_mut().for_each(|stream| _ = stream.read_events(1));
         assert_eq!(pair.each_ref().map(|stream| stream.cursor.len()), [CURSOR_LENGTH, CURSOR_LENGTH + 2]);
     }
     assert_eq!(cursor_lengths(&mut ws, |frame| frame["type"] == "cursor"), [CURSOR_LENGTH + 2]);

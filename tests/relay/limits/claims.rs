@@ -11,23 +11,24 @@ fn over_the_claim_limit_the_oldest_claim_lapses() {
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_CLAIMS", 3);
     });
-    let mut target = Ws::hello_with(&relay, "emitter", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    let mut sender = Ws::hello(&relay, "consumer", "controller");
+    let mut target =
+        Ws::connect_with_capabilities(&relay, "emitter", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    let mut sender = Ws::connect_as(&relay, "consumer", "controller");
     for session in ["s1", "s2", "s3", "s4"] {
-        target.text(event(session, 1).build());
+        target.send_text(event(session, 1).build());
     }
-    target.sync();
+    target.sync_with_ping();
     for (session, routed) in [("s1", false), ("s2", true), ("s3", true), ("s4", true)] {
         let command = command("control.cancel", session).build();
-        sender.text(&command);
+        sender.send_text(&command);
         if routed {
             target.expect(&[&command]);
         } else {
             sender.expect_error("no-route");
         }
     }
-    sender.text(r#"{"type":"roster","id":"r"}"#);
-    let roster = sender.json();
+    sender.send_text(r#"{"type":"roster","id":"r"}"#);
+    let roster = sender.read_json();
     let sessions: HashSet<&str> =
         roster["entries"].as_array().unwrap().iter().map(|entry| entry["session"].as_str().unwrap()).collect();
     assert_eq!(sessions, HashSet::from(["s2", "s3", "s4"]));
@@ -39,16 +40,17 @@ fn the_names_of_claimed_sessions_are_bounded_in_bytes() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let mut target = Ws::hello_with(&relay, "emitter", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    let mut target =
+        Ws::connect_with_capabilities(&relay, "emitter", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
     let name = |index: u64| format!("{index}{}", "x".repeat(1 << 20));
     for index in 0..20 {
-        target.text(event(&name(index), 1).build());
+        target.send_text(event(&name(index), 1).build());
     }
-    target.sync();
-    let mut sender = Ws::hello(&relay, "consumer", "sender");
+    target.sync_with_ping();
+    let mut sender = Ws::connect_as(&relay, "consumer", "sender");
     for index in 0..20 {
         let command = command("control.cancel", &name(index)).build();
-        sender.text(&command);
+        sender.send_text(&command);
         // Only the latest 16 MiB of names are kept.
         if index < 5 {
             sender.expect_error("no-route");
@@ -57,8 +59,8 @@ fn the_names_of_claimed_sessions_are_bounded_in_bytes() {
         }
     }
     // The roster omits such long names, and reports that.
-    sender.text(r#"{"type":"roster","id":"r"}"#);
-    let roster = sender.json();
+    sender.send_text(r#"{"type":"roster","id":"r"}"#);
+    let roster = sender.read_json();
     assert_eq!((&roster["entries"], &roster["truncated"]), (&json!([]), &json!(true)));
 }
 
@@ -68,19 +70,19 @@ fn oversized_roster_omits_only_entries_of_the_agent_with_the_most_claims() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 65_536);
     });
-    let mut small = Ws::hello(&relay, "both", "small");
-    small.text(event("the only one", 1).build());
-    small.sync();
-    let mut large = Ws::hello(&relay, "both", "large");
+    let mut small = Ws::connect_as(&relay, "both", "small");
+    small.send_text(event("the only one", 1).build());
+    small.sync_with_ping();
+    let mut large = Ws::connect_as(&relay, "both", "large");
     let long = |claim: u64| format!("{claim}-{}", "x".repeat(1000));
     for claim in 0..CLAIMS {
-        large.text(event(&long(claim), 1).build());
+        large.send_text(event(&long(claim), 1).build());
     }
-    large.sync();
+    large.sync_with_ping();
 
     for asker in [&mut small, &mut large] {
-        asker.text(r#"{"type":"roster","id":"r"}"#);
-        let roster = asker.json();
+        asker.send_text(r#"{"type":"roster","id":"r"}"#);
+        let roster = asker.read_json();
         assert_eq!((&roster["type"], &roster["truncated"]), (&json!("roster"), &json!(true)));
         let entries = roster["entries"].as_array().unwrap();
         assert!(entries.iter().any(|entry| entry["session"] == "the only one"));
@@ -105,23 +107,23 @@ fn oversized_roster_omits_only_entries_of_the_agent_with_the_most_claims() {
     // A roster that fits is not marked as truncated.
     large.close();
     wait_until("the large agent has disconnected", || relay.get("/connections").json().get("truncated").is_none());
-    small.text(r#"{"type":"roster","id":"r"}"#);
-    let roster = small.json();
+    small.send_text(r#"{"type":"roster","id":"r"}"#);
+    let roster = small.read_json();
     assert_eq!((roster["entries"].as_array().unwrap().len(), roster.get("truncated")), (1, None));
 }
 
 #[test]
 fn large_pipelined_responses_arrive_complete() {
-    let relay = Relay::plain();
-    let mut emitter = Ws::hello(&relay, "both", "worker");
+    let relay = Relay::start_default();
+    let mut emitter = Ws::connect_as(&relay, "both", "worker");
     for claim in 0..10_000 {
-        emitter.text(event(&format!("{claim}-{}", "x".repeat(100)), 1).build());
+        emitter.send_text(event(&format!("{claim}-{}", "x".repeat(100)), 1).build());
     }
-    emitter.sync();
+    emitter.sync_with_ping();
     let mut http = Http::connect(&relay);
     http.send(b"GET /connections HTTP/1.1\r\nHost: relay\r\n\r\n".repeat(5));
     for _ in 0..5 {
-        let listed = http.response().json();
+        let listed = http.read_response().json();
         assert_eq!(listed["connections"][0]["sessions"].as_array().unwrap().len(), 10_000);
         assert!(listed.get("truncated").is_none());
     }

@@ -12,11 +12,11 @@ const DISCOVERY: &str = "GET /events HTTP/1.1\r\nHost: r\r\n\r\n";
 const HEALTH: &str = "GET /healthz HTTP/1.1\r\nHost: r\r\n\r\n";
 
 /// Returns whether a new connection is served.
-fn is_served(relay: &Relay) -> bool {
+fn is_new_connection_served(relay: &Relay) -> bool {
     let mut http = Http::connect(relay);
     // The relay may have refused and ended the connection before our request was written.
     http.send_if_open(DISCOVERY);
-    http.response().status == 200
+    http.read_response().status == 200
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn connection_over_the_limit_gets_503_and_others_continue() {
     });
     // All three kinds count.
     let mut stream = Sse::open(&relay, "/stream");
-    let mut ws = Ws::consumer(&relay, "{}");
+    let mut ws = Ws::connect_consumer(&relay, "{}");
     let mut kept: Vec<Http> = (0..2).map(|_| Http::connect(&relay)).collect();
     for http in &mut kept {
         http.expect_alive();
@@ -34,22 +34,22 @@ fn connection_over_the_limit_gets_503_and_others_continue() {
     for _ in 0..10 {
         let mut refused = Http::connect(&relay);
         refused.send_if_open(DISCOVERY);
-        let answer = refused.response();
-        answer.expect_refusal(503, "busy");
-        let seconds = answer.field("retry-after").expect("no Retry-After header");
+        let answer = refused.read_response();
+        answer.expect_error(503, "busy");
+        let seconds = answer.header("retry-after").expect("no Retry-After header");
         assert!(seconds.parse::<u32>().is_ok_and(|seconds| seconds > 0), "{seconds:?}");
-        assert!(answer.closes(), "{answer:?}");
-        refused.expect_gone();
+        assert!(answer.closes_connection(), "{answer:?}");
+        refused.expect_close_or_reset();
     }
     // The earlier connections are unaffected.
     let sent = [event("s", 1).build()];
     kept[0].send(request("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
-    kept[0].response().expect(202, r#"{"accepted":1}"#);
+    kept[0].read_response().expect(202, r#"{"accepted":1}"#);
     stream.expect(&sent);
     ws.expect(&sent);
     // Closing one connection makes room for another.
     drop(kept.pop());
-    wait_until("a new connection is served", || is_served(&relay));
+    wait_until("a new connection is served", || is_new_connection_served(&relay));
 }
 
 #[test]
@@ -71,10 +71,10 @@ fn hundreds_of_connections_over_the_limit_all_get_503_without_a_reset() {
         })
         .collect();
     for http in &mut crowd {
-        let answer = http.response();
-        answer.expect_refusal(503, "busy");
-        assert!(answer.closes(), "{answer:?}");
-        http.expect_end();
+        let answer = http.read_response();
+        answer.expect_error(503, "busy");
+        assert!(answer.closes_connection(), "{answer:?}");
+        http.expect_clean_close();
         let error = http.stream().take_error().unwrap();
         assert!(error.is_none(), "reset after the response: {error:?}");
     }
@@ -86,7 +86,7 @@ fn hundreds_of_connections_over_the_limit_all_get_503_without_a_reset() {
 #[test]
 fn relay_recovers_after_running_out_of_file_descriptors() {
     let relay = Relay::start(|options| {
-        options.descriptors(64).env("AEP_MAX_CONNECTIONS", 10_000);
+        options.descriptor_limit(64).env("AEP_MAX_CONNECTIONS", 10_000);
     });
     let mut stream = Sse::open(&relay, "/stream");
     let mut publisher = Http::connect(&relay);
@@ -100,21 +100,21 @@ fn relay_recovers_after_running_out_of_file_descriptors() {
         // Existing connections are unaffected.
         let sent = [event("s", round).build()];
         publisher.send(request("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
-        publisher.response().expect(202, r#"{"accepted":1}"#);
+        publisher.read_response().expect(202, r#"{"accepted":1}"#);
         stream.expect(&sent);
         // Every client gets a response, although no connection is closed to free a descriptor.
         let mut served = 0;
         for http in &mut crowd {
-            let answer = http.response();
+            let answer = http.read_response();
             assert!(matches!(answer.status, 200 | 503), "{answer:?}");
             served += usize::from(answer.status == 200);
         }
         assert!(served > 0, "all new connections were refused");
         drop(crowd);
-        wait_until("new connections are served again", || is_served(&relay));
+        wait_until("new connections are served again", || is_new_connection_served(&relay));
     }
     for _ in 0..20 {
-        assert!(is_served(&relay));
+        assert!(is_new_connection_served(&relay));
     }
 }
 
@@ -124,7 +124,7 @@ fn health_and_metrics_are_served_at_the_connection_limit() {
         let relay = Relay::start(|options| {
             options.env("AEP_CORES", 1).token("secret");
             if descriptors {
-                options.descriptors(40).env("AEP_MAX_CONNECTIONS", 10_000);
+                options.descriptor_limit(40).env("AEP_MAX_CONNECTIONS", 10_000);
             } else {
                 options.env("AEP_MAX_CONNECTIONS", 4);
             }
@@ -134,8 +134,8 @@ fn health_and_metrics_are_served_at_the_connection_limit() {
         for _ in 0..20 {
             let (mut http, health) = Http::exchange(&relay, HEALTH);
             health.expect(200, r#"{"ok":true}"#);
-            assert!(health.closes(), "{health:?}");
-            http.expect_end();
+            assert!(health.closes_connection(), "{health:?}");
+            http.expect_clean_close();
             let metrics = relay.get("/metrics");
             assert_eq!(metrics.status, 200);
             assert!(metrics.text().contains("aep_relay_connections"));
@@ -144,8 +144,8 @@ fn health_and_metrics_are_served_at_the_connection_limit() {
             unauthorized.expect(401, r#"{"error":"unauthorized"}"#);
         }
         // Any other request gets 503, and so does a connection that sends nothing.
-        Http::exchange(&relay, DISCOVERY).1.expect_refusal(503, "busy");
-        Http::connect(&relay).response().expect_refusal(503, "busy");
+        Http::exchange(&relay, DISCOVERY).1.expect_error(503, "busy");
+        Http::connect(&relay).read_response().expect_error(503, "busy");
         drop(crowd);
         let message = if descriptors { "out of file descriptors" } else { "AEP_MAX_CONNECTIONS is reached" };
         expect_logged_once(&relay, message);
@@ -153,7 +153,7 @@ fn health_and_metrics_are_served_at_the_connection_limit() {
 }
 
 /// A slow client: its first bytes, the byte that it then repeats (0 for none), and whether it must get a 408.
-struct Slow {
+struct SlowClient {
     start: String,
     dribble: u8,
     gets_408: bool,
@@ -171,7 +171,7 @@ fn slow_requests_time_out_while_other_clients_are_served() {
     let post = "POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\n";
     let half_upgrade = upgrade_request(&relay, &[]);
     let half_upgrade = String::from_utf8(half_upgrade[..half_upgrade.len() / 2].to_vec()).unwrap();
-    let slow = |start: &str, dribble, gets_408| Slow { start: start.to_owned(), dribble, gets_408 };
+    let slow = |start: &str, dribble, gets_408| SlowClient { start: start.to_owned(), dribble, gets_408 };
     let kinds = [
         slow("GET /healthz HTTP/1.1\r\nX-Slow: ", b'a', true),
         slow(&format!("{post}Content-Length: 100000\r\n\r\n{{"), b' ', true),
@@ -179,7 +179,7 @@ fn slow_requests_time_out_while_other_clients_are_served() {
         slow(&half_upgrade, 0, true),
         slow("", 0, false),
     ];
-    let mut crowd: Vec<(&Slow, TcpStream)> = Vec::new();
+    let mut crowd: Vec<(&SlowClient, TcpStream)> = Vec::new();
     for kind in &kinds {
         for _ in 0..EACH {
             let mut stream = TcpStream::connect(relay.address()).unwrap();
@@ -201,7 +201,7 @@ fn slow_requests_time_out_while_other_clients_are_served() {
             if kind.dribble != 0 {
                 let _ = stream.write(&[kind.dribble]);
             }
-            match answer_of(stream) {
+            match try_read_response(stream) {
                 None => true,
                 Some(text) if kind.gets_408 => {
                     assert!(text.starts_with("HTTP/1.1 408 "), "{:?} got {text:?}", kind.start);
@@ -216,15 +216,15 @@ fn slow_requests_time_out_while_other_clients_are_served() {
         });
         std::thread::park_timeout(Duration::from_millis(20));
     }
-    assert!(is_served(&relay));
+    assert!(is_new_connection_served(&relay));
     // Only the healthy stream and the metrics request remain.
     wait_until("the slow connections are closed", || relay.metric("connections", "") == 2);
 }
 
 /// Returns the received text, which is empty after a close, or `None` if nothing has arrived.
-fn answer_of(stream: &mut TcpStream) -> Option<String> {
+fn try_read_response(stream: &mut TcpStream) -> Option<String> {
     let mut bytes = [0; 4096];
-    match uninterrupted(|| stream.read(&mut bytes)) {
+    match retry_on_interrupt(|| stream.read(&mut bytes)) {
         Ok(count) => Some(String::from_utf8_lossy(&bytes[..count]).into_owned()),
         Err(error) if error.kind() == ErrorKind::WouldBlock => None,
         Err(error) => panic!("cannot read the response: {error}"),

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use crate::support::*;
 
 /// Returns a hello that is exactly `bytes` long.
-fn hello_of(bytes: usize) -> String {
+fn hello_with_size(bytes: usize) -> String {
     let hello = |padding: usize| {
         format!(
             r#"{{"type":"hello","versions":["0.1"],"role":"consumer","capabilities":{{"x":"{}"}}}}"#,
@@ -23,33 +23,33 @@ fn a_hello_is_bounded_in_size() {
         });
         for size in [limit - 1, limit] {
             let mut ws = Ws::connect(&relay);
-            ws.text(hello_of(size));
-            assert_eq!(ws.json()["type"], "hello", "{size} bytes");
+            ws.send_text(hello_with_size(size));
+            assert_eq!(ws.read_json()["type"], "hello", "{size} bytes");
         }
         for size in [limit + 1, 2 * limit] {
             let mut ws = Ws::connect(&relay);
-            ws.text(hello_of(size));
+            ws.send_text(hello_with_size(size));
             ws.expect_error("invalid-hello");
             ws.expect_close(1008);
         }
         // The limit does not apply to later messages.
-        let mut ws = Ws::hello(&relay, "emitter", "coder");
-        ws.text(event("s", 1).data(&format!(r#"{{"text":"{}"}}"#, "a".repeat(2 * limit))).build());
-        ws.sync();
+        let mut ws = Ws::connect_as(&relay, "emitter", "coder");
+        ws.send_text(event("s", 1).data(&format!(r#"{{"text":"{}"}}"#, "a".repeat(2 * limit))).build());
+        ws.sync_with_ping();
     }
 }
 
 #[test]
-fn a_hello_is_bounded_in_time() {
+fn late_hello_times_out() {
     let relay = Relay::start(|options| {
         options.env("AEP_HELLO_TIME", 1);
     });
-    let mut in_time = Ws::hello(&relay, "consumer", "watcher");
+    let mut in_time = Ws::connect_as(&relay, "consumer", "watcher");
     // Neither pings nor an incomplete hello extend the timeout.
     let mut silent = Ws::connect(&relay);
     let mut half = Ws::connect(&relay);
-    let hello = hello_of(200);
-    half.frame(false, opcode::TEXT, &hello.as_bytes()[..100]);
+    let hello = hello_with_size(200);
+    half.send_frame(false, opcode::TEXT, &hello.as_bytes()[..100]);
     let mut pinging = Ws::connect(&relay);
     pinging.stream().set_nonblocking(true).unwrap();
     wait_until("the pinging client gets an error", || {
@@ -65,7 +65,7 @@ fn a_hello_is_bounded_in_time() {
         ws.expect_error("hello-required");
         ws.expect_close(1008);
     }
-    in_time.sync();
+    in_time.sync_with_ping();
 }
 
 #[test]
@@ -78,25 +78,25 @@ fn a_message_may_be_as_large_as_the_limit_and_no_larger() {
         let padded = |padding: usize| event.clone().data(&format!(r#"{{"text":"{}"}}"#, "a".repeat(padding))).build();
         padded(bytes - padded(0).len())
     };
-    let mut watcher = Ws::consumer(&relay, "{}");
-    let mut emitter = Ws::hello(&relay, "emitter", "coder");
+    let mut watcher = Ws::connect_consumer(&relay, "{}");
+    let mut emitter = Ws::connect_as(&relay, "emitter", "coder");
     for size in [999, 1000] {
         let sent = of_size(size);
-        emitter.text(&sent);
+        emitter.send_text(&sent);
         watcher.expect(&[&sent]);
         // The same in fragments.
         let sent = of_size(size);
-        emitter.frame(false, opcode::TEXT, &sent.as_bytes()[..500]);
-        emitter.frame(true, opcode::CONTINUATION, &sent.as_bytes()[500..]);
+        emitter.send_frame(false, opcode::TEXT, &sent.as_bytes()[..500]);
+        emitter.send_frame(true, opcode::CONTINUATION, &sent.as_bytes()[500..]);
         watcher.expect(&[&sent]);
     }
-    emitter.text(of_size(1001));
+    emitter.send_text(of_size(1001));
     emitter.expect_close(1009);
-    let mut emitter = Ws::hello(&relay, "emitter", "coder");
-    emitter.frame(false, opcode::TEXT, &of_size(1001).as_bytes()[..600]);
-    emitter.frame(false, opcode::CONTINUATION, &[b'a'; 401]);
+    let mut emitter = Ws::connect_as(&relay, "emitter", "coder");
+    emitter.send_frame(false, opcode::TEXT, &of_size(1001).as_bytes()[..600]);
+    emitter.send_frame(false, opcode::CONTINUATION, &[b'a'; 401]);
     emitter.expect_close(1009);
-    watcher.sync();
+    watcher.sync_with_ping();
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn uploads_wait_for_each_other_when_their_memory_is_used_up() {
             scope.spawn(move || {
                 let mut http = http;
                 http.send(&body.as_bytes()[MIB / 4..]);
-                http.response().expect(202, r#"{"accepted":1}"#);
+                http.read_response().expect(202, r#"{"accepted":1}"#);
             });
         }
     });

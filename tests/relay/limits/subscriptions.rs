@@ -8,7 +8,7 @@ use super::expect_logged_once;
 use crate::support::*;
 
 /// Returns a filter on one attribute with `count` different values.
-fn values(prefix: &str, count: usize) -> String {
+fn filter_with_values(prefix: &str, count: usize) -> String {
     let values: Vec<String> = (0..count).map(|index| format!("\"{prefix}{index}\"")).collect();
     format!(r#"{{"agent":[{}]}}"#, values.join(","))
 }
@@ -22,14 +22,15 @@ fn resume_positions_are_bounded_by_the_number_of_sessions() {
         let positions: Vec<Value> = (0..count).map(|n| json!({"session": format!("s{n}"), "seq": 1})).collect();
         Value::from(positions).to_string()
     };
-    let mut ws = Ws::hello(&relay, "consumer", "watcher");
+    let mut ws = Ws::connect_as(&relay, "consumer", "watcher");
     for count in [2, 3] {
         Sse::subscribe(&relay, &[("from", &positions(count))]);
         ws.subscribe(&format!("at-{count}"), &format!(r#""from":{}"#, positions(count)));
     }
-    let refusal = relay.get(&query("/stream", &[("from", &positions(4))])).expect_refusal(400, "limit-exceeded");
+    let refusal =
+        relay.get(&path_with_query("/stream", &[("from", &positions(4))])).expect_error(400, "limit-exceeded");
     assert!(refusal["detail"].as_str().unwrap().contains("AEP_MAX_FROM"), "{refusal}");
-    ws.text(format!(r#"{{"type":"subscribe","id":"over","from":{}}}"#, positions(4)));
+    ws.send_text(format!(r#"{{"type":"subscribe","id":"over","from":{}}}"#, positions(4)));
     let refusal = ws.expect_error("limit-exceeded");
     assert_eq!(refusal["id"], "over");
     assert!(refusal["detail"].as_str().unwrap().contains("AEP_MAX_FROM"), "{refusal}");
@@ -44,33 +45,33 @@ fn subscriptions_of_one_connection_are_bounded() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SUBSCRIPTIONS", 3);
     });
-    let mut ws = Ws::hello(&relay, "consumer", "watcher");
+    let mut ws = Ws::connect_as(&relay, "consumer", "watcher");
     for id in ["a", "b", "c"] {
         ws.subscribe(id, &format!(r#""filter":{{"agent":"{id}"}}"#));
     }
     for _ in 0..3 {
-        ws.text(r#"{"type":"subscribe","id":"d"}"#);
+        ws.send_text(r#"{"type":"subscribe","id":"d"}"#);
         let refusal = ws.expect_error("limit-exceeded");
         assert_eq!(refusal["id"], "d");
         assert!(refusal["detail"].as_str().unwrap().contains("AEP_MAX_SUBSCRIPTIONS"), "{refusal}");
     }
-    ws.text(r#"{"type":"unsubscribe","id":"b"}"#);
-    assert_eq!(ws.json(), json!({"type": "unsubscribed", "id": "b"}));
+    ws.send_text(r#"{"type":"unsubscribe","id":"b"}"#);
+    assert_eq!(ws.read_json(), json!({"type": "unsubscribed", "id": "b"}));
     ws.subscribe("d", r#""filter":{"agent":"d"}"#);
     // Another connection has its own count.
-    Ws::consumer(&relay, "{}");
+    Ws::connect_consumer(&relay, "{}");
     let sent = ["a", "b", "c", "d"].map(|agent| event("s", 1).agent(agent).build());
     relay.publish(&sent);
     ws.expect(&[&sent[0], &sent[2], &sent[3]]);
 }
 
 #[test]
-fn scalars_of_one_filter_are_bounded() {
-    let relay = Relay::plain();
+fn values_per_filter_are_limited() {
+    let relay = Relay::start_default();
     let over = |detail: &Value| detail["detail"].as_str().is_some_and(|text| text.contains("AEP_MAX_SCALARS"));
-    let mut ws = Ws::hello(&relay, "consumer", "watcher");
+    let mut ws = Ws::connect_as(&relay, "consumer", "watcher");
     for count in [1, 255, 256, 1024] {
-        let filter = values("a", count);
+        let filter = filter_with_values("a", count);
         let mut stream = Sse::subscribe(&relay, &[("filter", &filter)]);
         ws.subscribe(&format!("s{count}"), &format!(r#""filter":{filter}"#));
         let (last, foreign) = (format!("a{}", count - 1), format!("a{count}"));
@@ -78,13 +79,14 @@ fn scalars_of_one_filter_are_bounded() {
         relay.publish(&[&event("s", 1).agent(&foreign).build(), &sent[0]]);
         stream.expect(&sent);
         // The filter of 256 lets the foreign agent of 255 pass, and so on: one connection with many subscriptions.
-        while ws.message() != sent[0] {}
+        while ws.read_text() != sent[0] {}
     }
     for count in [1025, 3000] {
-        let filter = values("a", count);
-        let refusal = relay.get(&query("/stream", &[("filter", &filter)])).expect_refusal(400, "limit-exceeded");
+        let filter = filter_with_values("a", count);
+        let refusal =
+            relay.get(&path_with_query("/stream", &[("filter", &filter)])).expect_error(400, "limit-exceeded");
         assert!(over(&refusal), "{refusal}");
-        ws.text(format!(r#"{{"type":"subscribe","id":"over","filter":{filter}}}"#));
+        ws.send_text(format!(r#"{{"type":"subscribe","id":"over","filter":{filter}}}"#));
         let refusal = ws.expect_error("limit-exceeded");
         assert!(over(&refusal), "{refusal}");
     }
@@ -97,7 +99,7 @@ fn scalars_of_one_filter_are_bounded() {
     let tighter = Relay::start(|options| {
         options.env("AEP_MAX_SCALARS", 7);
     });
-    tighter.get(&query("/stream", &[("filter", mixed)])).expect_refusal(400, "limit-exceeded");
+    tighter.get(&path_with_query("/stream", &[("filter", mixed)])).expect_error(400, "limit-exceeded");
 }
 
 #[test]
@@ -110,17 +112,18 @@ fn memory_for_100_000_filter_values_is_released_on_disconnect() {
     });
     let mut sizes = Vec::new();
     for _ in 0..8 {
-        let mut watchers: Vec<Ws> =
-            (0..CONNECTIONS).map(|index| Ws::consumer(&relay, &values(&format!("c{index}v"), 1000))).collect();
+        let mut watchers: Vec<Ws> = (0..CONNECTIONS)
+            .map(|index| Ws::connect_consumer(&relay, &filter_with_values(&format!("c{index}v"), 1000)))
+            .collect();
         let sent: Vec<String> =
             (0..CONNECTIONS).map(|index| event("s", 1).agent(&format!("c{index}v{}", index * 7)).build()).collect();
         relay.publish(&sent);
         for (ws, event) in watchers.iter_mut().zip(&sent) {
             ws.expect(&[event]);
-            ws.sync();
+            ws.sync_with_ping();
         }
         drop(watchers);
-        wait_until("all subscriptions have ended", || relay.count("subscribers") == 0);
+        wait_until("all subscriptions have ended", || relay.health_count("subscribers") == 0);
         sizes.push(relay.resident_kib());
     }
     // A leak would add 10 MiB in every round. Memory that the allocator retains only fluctuates.
@@ -132,8 +135,8 @@ fn memory_for_100_000_filter_values_is_released_on_disconnect() {
 #[test]
 #[ignore = "slow"]
 fn the_subscriptions_of_one_connection_are_bounded_in_bytes() {
-    let relay = Relay::plain();
-    let mut ws = Ws::hello(&relay, "consumer", "watcher");
+    let relay = Relay::start_default();
+    let mut ws = Ws::connect_as(&relay, "consumer", "watcher");
     let long = "x".repeat(1 << 20);
     for members in [
         format!(r#""filter":{{"agent":"{long}"}}"#),
@@ -142,16 +145,16 @@ fn the_subscriptions_of_one_connection_are_bounded_in_bytes() {
         for index in 0..15 {
             ws.subscribe(&format!("s{index}"), &members);
         }
-        ws.text(format!(r#"{{"type":"subscribe","id":"over",{members}}}"#));
+        ws.send_text(format!(r#"{{"type":"subscribe","id":"over",{members}}}"#));
         let error = ws.expect_error("limit-exceeded");
         assert!(error["detail"].as_str().unwrap().contains("16777216 bytes"), "{error}");
         // Unsubscribing releases the bytes.
-        ws.text(r#"{"type":"unsubscribe","id":"s3"}"#);
-        ws.json();
+        ws.send_text(r#"{"type":"unsubscribe","id":"s3"}"#);
+        ws.read_json();
         ws.subscribe("over", &members);
         for id in (0..15).filter(|index| *index != 3).map(|index| format!("s{index}")).chain(["over".to_owned()]) {
-            ws.text(format!(r#"{{"type":"unsubscribe","id":"{id}"}}"#));
-            ws.json();
+            ws.send_text(format!(r#"{{"type":"unsubscribe","id":"{id}"}}"#));
+            ws.read_json();
         }
     }
 }
@@ -162,49 +165,50 @@ fn subscriptions_and_claims_of_all_connections_share_a_byte_limit() {
         options.env("AEP_MAX_BODY", 65_536).env("AEP_SUBSCRIPTION_BYTES", 131_072);
     });
     let filter = |agent: &str| format!(r#""filter":{{"agent":"{}"}}"#, agent.repeat(60_000));
-    let mut first = Ws::hello(&relay, "consumer", "first");
-    let mut second = Ws::hello(&relay, "both", "second");
+    let mut first = Ws::connect_as(&relay, "consumer", "first");
+    let mut second = Ws::connect_as(&relay, "both", "second");
     first.subscribe("one", &filter("x"));
     second.subscribe("two", &filter("y"));
     // A third large subscription is refused on either connection.
     for ws in [&mut first, &mut second] {
-        ws.text(format!(r#"{{"type":"subscribe","id":"over",{}}}"#, filter("z")));
+        ws.send_text(format!(r#"{{"type":"subscribe","id":"over",{}}}"#, filter("z")));
         let error = ws.expect_error("limit-exceeded");
         assert!(error["detail"].as_str().unwrap().contains("AEP_SUBSCRIPTION_BYTES"), "{error}");
     }
-    let refused = relay.get(&query("/stream", &[("filter", &format!(r#"{{"agent":"{}"}}"#, "z".repeat(60_000)))]));
-    refused.expect_refusal(503, "busy");
-    assert!(refused.field("retry-after").is_some() && !refused.closes(), "{refused:?}");
+    let refused =
+        relay.get(&path_with_query("/stream", &[("filter", &format!(r#"{{"agent":"{}"}}"#, "z".repeat(60_000)))]));
+    refused.expect_error(503, "busy");
+    assert!(refused.header("retry-after").is_some() && !refused.closes_connection(), "{refused:?}");
     expect_logged_once(&relay, "AEP_SUBSCRIPTION_BYTES is reached");
     // Claims count too. Over the limit, only the newest is kept.
     for name in ["s1", "s2", &"n".repeat(20_000), "s3"] {
-        second.text(event(name, 1).build());
+        second.send_text(event(name, 1).build());
     }
-    second.sync();
-    first.text(r#"{"type":"roster","id":"r"}"#);
-    let roster = first.json();
+    second.sync_with_ping();
+    first.send_text(r#"{"type":"roster","id":"r"}"#);
+    let roster = first.read_json();
     let claimed = roster["entries"].as_array().unwrap().iter().map(|entry| entry["session"].as_str().unwrap());
     assert_eq!(claimed.collect::<Vec<_>>(), ["s3"]);
     // Unsubscribing releases the bytes.
-    first.text(r#"{"type":"unsubscribe","id":"one"}"#);
-    first.json();
+    first.send_text(r#"{"type":"unsubscribe","id":"one"}"#);
+    first.read_json();
     first.subscribe("again", &filter("z"));
 }
 
 #[test]
 fn sessions_with_very_long_names_are_not_kept_for_the_closing_frame() {
-    let mut relay = Relay::plain();
-    let mut alone = Ws::consumer(&relay, "{}");
-    let mut several = Ws::consumer(&relay, "{}");
+    let mut relay = Relay::start_default();
+    let mut alone = Ws::connect_consumer(&relay, "{}");
+    let mut several = Ws::connect_consumer(&relay, "{}");
     several.subscribe("other", r#""filter":{"agent":"nobody"}"#);
     let events = [event(&"x".repeat(4097), 7).build(), event(&"y".repeat(4096), 8).build()];
     relay.publish(&events);
     for ws in [&mut alone, &mut several] {
-        assert_eq!(HashSet::from([ws.message(), ws.message()]), HashSet::from_iter(events.clone()));
+        assert_eq!(HashSet::from([ws.read_text(), ws.read_text()]), HashSet::from_iter(events.clone()));
     }
-    assert!(relay.term().success());
+    assert!(relay.terminate().success());
     for ws in [&mut alone, &mut several] {
-        let closing = ws.json();
+        let closing = ws.read_json();
         let sequences: Vec<u64> =
             closing["delivered"].as_array().unwrap().iter().map(|at| at["seq"].as_u64().unwrap()).collect();
         assert_eq!(sequences, [8]);

@@ -22,7 +22,7 @@ fn cores_share_one_listener_only_with_the_fallbacks() {
     wait_until("the expected number of listeners", || count() == if uses_fallbacks() { 1 } else { 3 });
 
     let mut streams: Vec<_> = (0..30).map(|_| Sse::subscribe(&relay, &[])).collect();
-    let events = numbered("s", 1..=3);
+    let events = numbered_events("s", 1..=3);
     relay.publish(&events);
     streams.iter_mut().for_each(|stream| stream.expect(&events));
 
@@ -32,7 +32,7 @@ fn cores_share_one_listener_only_with_the_fallbacks() {
 
 #[test]
 fn metrics_from_proc_are_omitted_only_with_the_fallbacks() {
-    let metrics = Relay::plain().metrics();
+    let metrics = Relay::start_default().metrics();
     assert!(metrics.contains("process_max_fds"));
     for name in ["process_cpu_seconds", "process_resident_memory_bytes", "process_open_fds"] {
         assert_eq!(metrics.contains(name), !uses_fallbacks(), "{name}");
@@ -48,7 +48,7 @@ fn a_waiting_publisher_does_not_keep_a_relay_from_binding_in_tmp() {
     let mut connections = Vec::new();
     wait_until("the publisher to take its lock and connect", || silent.accept().map(|c| connections.push(c)).is_ok());
 
-    let socket = Path::new("/tmp").join(scratch("relay").file_name().unwrap());
+    let socket = Path::new("/tmp").join(scratch_path("relay").file_name().unwrap());
     let mut relay =
         Options::default().env("AEP_LISTEN", format!("unix:{}", socket.display())).command().spawn().unwrap();
     wait_until("the relay's socket", || socket.exists());

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::SystemTime;
 
-use super::{established, start_with};
+use super::{connect_with_handshake, start_with};
 use crate::support::*;
 
 /// A directory with `key` and `cert`, which was issued by the intermediate CA `middle`.
-struct Chain(PathBuf);
+struct CertificateChain(PathBuf);
 
-impl Chain {
+impl CertificateChain {
     fn new(name: &str) -> Self {
-        let chain = Self(Certificate::ca().with_file_name(name));
+        let chain = Self(Certificate::ca_path().with_file_name(name));
         fs::create_dir(&chain.0).unwrap();
-        chain.shell(&format!(
+        chain.run_shell(&format!(
             "openssl req -x509 -newkey {0} -nodes -subj /CN=middle -CA ../ca.pem -CAkey ../ca.key -days 5 \
              -keyout middle.key -out middle
              openssl req -newkey {0} -nodes -subj /CN=relay -keyout key -out request
@@ -27,29 +27,29 @@ impl Chain {
     }
 
     #[track_caller]
-    fn shell(&self, script: &str) {
+    fn run_shell(&self, script: &str) {
         let output = Command::new("sh").args(["-ec", script]).current_dir(&self.0).output().unwrap();
         assert!(output.status.success(), "{script}: {output:?}");
     }
 
-    fn pair(&self, cert: &str, key: &str) -> Certificate {
+    fn certificate_and_key(&self, cert: &str, key: &str) -> Certificate {
         Certificate { cert: self.0.join(cert), key: self.0.join(key) }
     }
 
     fn check(&self, cert: &str, key: &str) -> Output {
-        Options::default().tls(&self.pair(cert, key)).command().arg("check-config").output().unwrap()
+        Options::default().tls(&self.certificate_and_key(cert, key)).command().arg("check-config").output().unwrap()
     }
 }
 
-fn days_left(relay: &Relay) -> u64 {
+fn days_until_expiry(relay: &Relay) -> u64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     (relay.metric("tls_certificate_expiry_seconds", "") - now).div_ceil(86_400)
 }
 
 #[test]
 #[ignore = "needs openssl"]
-fn joined_files_serve_the_whole_chain_and_a_cut_one_is_refused() {
-    let chain = Chain::new("joined");
+fn concatenated_pem_serves_the_whole_chain_and_a_truncated_one_is_rejected() {
+    let chain = CertificateChain::new("joined");
     let [cert, middle, key] = ["cert", "middle", "key"].map(|name| fs::read_to_string(chain.0.join(name)).unwrap());
     let utf16 = |text: String| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let with_marks = format!("\u{feff}{cert}\u{feff}{middle}\u{feff}{key}");
@@ -61,9 +61,9 @@ fn joined_files_serve_the_whole_chain_and_a_cut_one_is_refused() {
         [cert.as_bytes(), b"subject=M\xfcller\n", middle.as_bytes(), key.as_bytes()].concat(),
     ] {
         fs::write(chain.0.join("all"), joined).unwrap();
-        let relay = start_with(&chain.pair("all", "all"), &[]);
-        assert_eq!(established(&relay).conn.peer_certificates().unwrap().len(), 2);
-        assert_eq!(days_left(&relay), 5, "the intermediate expires first");
+        let relay = start_with(&chain.certificate_and_key("all", "all"), &[]);
+        assert_eq!(connect_with_handshake(&relay).conn.peer_certificates().unwrap().len(), 2);
+        assert_eq!(days_until_expiry(&relay), 5, "the intermediate expires first");
     }
     for first in [&*cert, cert.trim()] {
         for cut in [3, 10, 11, 20, 200, middle.len() - 8, middle.len() - 2] {
@@ -77,8 +77,8 @@ fn joined_files_serve_the_whole_chain_and_a_cut_one_is_refused() {
 #[test]
 #[ignore = "needs openssl"]
 fn other_formats_work_or_name_a_conversion_that_works() {
-    let chain = Chain::new("formats");
-    chain.shell(
+    let chain = CertificateChain::new("formats");
+    chain.run_shell(
         "openssl x509 -in cert -outform DER -out cert.der
          openssl pkcs8 -topk8 -nocrypt -in key -outform DER -out pkcs8.der
          openssl ec -in key -outform DER -out sec1.der
@@ -103,12 +103,12 @@ fn other_formats_work_or_name_a_conversion_that_works() {
         ("cat middle cert", false, "wrong order", ""),
         ("head -c 99 cert.der", false, "PEM or DER", ""),
     ] {
-        chain.shell(&format!("({make}) >FILE"));
+        chain.run_shell(&format!("({make}) >FILE"));
         let check = |file| if is_key { chain.check("cert", file) } else { chain.check(file, "key") };
         let error = String::from_utf8(check("FILE").stderr).unwrap();
         assert!(error.contains(cause), "{make}: {error}");
         if !converted.is_empty() {
-            chain.shell(error.split('`').nth(1).unwrap());
+            chain.run_shell(error.split('`').nth(1).unwrap());
             assert!(check(converted).status.success(), "{error}");
         }
     }
@@ -117,8 +117,8 @@ fn other_formats_work_or_name_a_conversion_that_works() {
 #[test]
 #[ignore = "needs openssl"]
 fn reload_refuses_an_expired_intermediate_and_a_certificate_that_is_not_valid_yet() {
-    let chain = Chain::new("validity");
-    chain.shell(
+    let chain = CertificateChain::new("validity");
+    chain.run_shell(
         "cat cert middle >served
          openssl req -new -key middle.key -subj /CN=middle |
            openssl x509 -req -CA ../ca.pem -CAkey ../ca.key -days 0 -out expired
@@ -126,12 +126,12 @@ fn reload_refuses_an_expired_intermediate_and_a_certificate_that_is_not_valid_ye
          openssl ca -batch -config conf -name c -rand_serial -md sha256 -outdir . -cert middle -keyfile middle.key \
            -startdate 20900101000000Z -enddate 20910101000000Z -extfile ../extensions -in request -out future",
     );
-    let relay = start_with(&chain.pair("served", "key"), &[]);
+    let relay = start_with(&chain.certificate_and_key("served", "key"), &[]);
     for (files, cause) in [("cert expired", "chain certificate 2 in"), ("future middle", "not valid before 2090")] {
-        chain.shell(&format!("cat {files} >served"));
+        chain.run_shell(&format!("cat {files} >served"));
         relay.signal("HUP");
         wait_until(cause, || relay.stderr().lines().any(|line| line.contains("not reloaded") && line.contains(cause)));
-        assert_eq!(days_left(&relay), 5);
+        assert_eq!(days_until_expiry(&relay), 5);
     }
 }
 
@@ -139,10 +139,10 @@ fn reload_refuses_an_expired_intermediate_and_a_certificate_that_is_not_valid_ye
 #[test]
 #[ignore = "needs openssl"]
 fn plain_self_signed_certificate_gets_the_cause_and_a_command_that_works() {
-    let chain = Chain::new("self-signed");
-    chain.shell("cp key key.pem; openssl req -x509 -key key.pem -out cert.pem -subj /CN=localhost");
+    let chain = CertificateChain::new("self-signed");
+    chain.run_shell("cp key key.pem; openssl req -x509 -key key.pem -out cert.pem -subj /CN=localhost");
     let check = || {
-        let files = chain.pair("cert.pem", "key.pem");
+        let files = chain.certificate_and_key("cert.pem", "key.pem");
         let relay = start_with(&files, &[]);
         let url = format!("https://{}", relay.address());
         Options::default().command().args(["check", "--url", &url, "--tls-ca"]).arg(files.cert).output().unwrap()
@@ -150,12 +150,12 @@ fn plain_self_signed_certificate_gets_the_cause_and_a_command_that_works() {
     let refused = check();
     let error = String::from_utf8([refused.stdout, refused.stderr].concat()).unwrap();
     assert!(error.contains("marked as a CA"), "{error}");
-    chain.shell(error.split('`').find(|part| part.contains("CA:FALSE")).unwrap());
+    chain.run_shell(error.split('`').find(|part| part.contains("CA:FALSE")).unwrap());
     assert!(check().status.success());
 }
 
 /// Publishes a new version of a secret volume, as the kubelet does.
-fn swap_data(volume: &Path, version: &str, certificate: &Certificate) {
+fn swap_secret_volume(volume: &Path, version: &str, certificate: &Certificate) {
     fs::create_dir_all(volume.join(version)).unwrap();
     fs::copy(&certificate.cert, volume.join(version).join("tls.crt")).unwrap();
     fs::copy(&certificate.key, volume.join(version).join("tls.key")).unwrap();
@@ -167,9 +167,9 @@ fn swap_data(volume: &Path, version: &str, certificate: &Certificate) {
 #[test]
 #[ignore = "needs openssl"]
 fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_do_not() {
-    let volume = Certificate::ca().with_file_name("volume");
+    let volume = Certificate::ca_path().with_file_name("volume");
     let [first, second] = [2, 20].map(|days| Certificate::issue(Certificate::P256, days));
-    swap_data(&volume, "first", &first);
+    swap_secret_volume(&volume, "first", &first);
     let [cert, key, token] = ["tls.crt", "tls.key", "token"].map(|name| {
         symlink(format!("..data/{name}"), volume.join(name)).unwrap();
         volume.join(name)
@@ -182,7 +182,7 @@ fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_d
         ("TEST_AEP_RENEWAL_POLL_MS", "300"),
     ];
     let relay = start_with(&files, &settings);
-    let served = || established(&relay).conn.peer_certificates().unwrap()[0].clone();
+    let served = || connect_with_handshake(&relay).conn.peer_certificates().unwrap()[0].clone();
     let status =
         |token: &str| relay.request("GET", "/metrics", &[("Authorization", &format!("Bearer {token}"))], b"").status;
     let mut consumer = Sse::open_with(&relay, "/stream", &[("Authorization", "Bearer first")]);
@@ -192,7 +192,7 @@ fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_d
     assert_eq!((served(), status("first")), (first.der(), 200));
 
     fs::write(&config, "metrics = false\nsessions = true\n").unwrap();
-    swap_data(&volume, "second", &second);
+    swap_secret_volume(&volume, "second", &second);
     wait_until("the files are applied", || relay.stderr().contains("reloaded: token, tls-cert"));
     assert_eq!(served(), second.der());
     wait_until("the token is replaced", || (status("first"), status("second")) == (401, 200));

@@ -23,9 +23,9 @@ fn check_short_writes(tls: bool) {
                 options.tls(Certificate::shared());
             }
         });
-        let mut stalled = Sse::narrow(&relay, &[]);
+        let mut stalled = Sse::open_with_small_buffer(&relay, &[]);
         let mut leaving: Vec<Sse> = (0..10).map(|_| Sse::open(&relay, "/stream")).collect();
-        let mut reader = Ws::consumer(&relay, "{}");
+        let mut reader = Ws::connect_consumer(&relay, "{}");
         let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(20_000));
         let events: Vec<String> = (1..=40).map(|seq| event("s", seq).severity("notice").data(&data).build()).collect();
         for event in &events {
@@ -37,7 +37,7 @@ fn check_short_writes(tls: bool) {
         }
         wait_until("the stalled consumer's socket is full", || relay.metric("lagging", "") > 0);
         stalled.expect(&events);
-        assert_eq!(relay.count("subscribers"), 2, "io_uring {mode}, TLS {tls}");
+        assert_eq!(relay.health_count("subscribers"), 2, "io_uring {mode}, TLS {tls}");
     }
 }
 
@@ -54,13 +54,13 @@ os.execv(sys.argv[2], sys.argv[2:])
 
 #[test]
 #[ignore = "needs python3"]
-fn a_seccomp_filter_that_forbids_io_uring_leads_to_send() {
+fn relay_falls_back_to_send_when_seccomp_forbids_io_uring() {
     const KILL: u32 = 0x8000_0000;
     const EPERM: u32 = 0x0005_0001;
     require::program("python3");
     for (mode, action, reason) in [("auto", KILL, "a seccomp filter"), ("on", EPERM, "AEP_IO_URING is on, but")] {
         let relay = Relay::start(|options| {
-            options.env("AEP_IO_URING", mode).before(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));
+            options.env("AEP_IO_URING", mode).shell_prelude(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));
         });
         wait_until("the choice is logged", || relay.stderr().contains(&format!("socket writes use send(): {reason}")));
         let (mut consumer, events) = (Sse::open(&relay, "/stream"), [event("s", 1).build()]);

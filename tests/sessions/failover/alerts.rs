@@ -5,8 +5,8 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::{active, database, is_active, relay};
-use crate::client::{Server, tracked};
+use super::{database_url, is_active, start_active_relay, start_relay};
+use crate::client::{Server, tracked_subscription};
 use crate::support::postgres::Postgres;
 use crate::support::{Options, require, scratch_directory, wait_until};
 
@@ -17,7 +17,7 @@ const SAMPLES_MIN: usize = 70;
 /// One value of each of [`SERIES`] for each of two relays.
 type Sample = [[String; 2]; 2];
 
-fn sample(relays: &[Server; 2]) -> Sample {
+fn sample_metrics(relays: &[Server; 2]) -> Sample {
     relays.each_ref().map(|server| {
         let metrics = server.metrics();
         SERIES.map(|name| metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim().to_owned())
@@ -50,33 +50,34 @@ fn expect_firing(samples: &[Sample], instances: usize) {
 
 #[test]
 #[ignore = "needs PostgreSQL and promtool"]
-fn no_active_relay_fires_while_neither_relay_can_load_the_store() {
+fn the_no_active_relay_alert_fires_while_neither_relay_can_load_the_store() {
     require::program("promtool");
     let postgres = Postgres::start();
-    let url = database(postgres.port);
-    let mut earlier = active(&url, |_| {});
-    earlier.enrol("s", tracked());
-    assert!(earlier.term().success());
+    let url = database_url(postgres.port);
+    let mut earlier = start_active_relay(&url, |_| {});
+    earlier.open_and_subscribe("s", tracked_subscription());
+    assert!(earlier.terminate().success());
     // Loading updates the sessions. It now fails slowly, so that the lease has a holder most of the time.
-    postgres.admin(
+    postgres.run_as_superuser(
         "plain",
         "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.6); RAISE 'broken'; END $$;
          CREATE TRIGGER fail BEFORE UPDATE ON delivery_session EXECUTE FUNCTION fail()",
     );
-    let relays = [(); 2].map(|()| relay(&url, |options| _ = options.env("AEP_LEASE_TIME", 5)));
+    let relays = [(); 2].map(|()| start_relay(&url, |options| _ = options.env("AEP_LEASE_TIME", 5)));
     let mut samples = Vec::new();
     wait_until("each relay fails to load the store twice", || {
-        samples.push(sample(&relays));
+        samples.push(sample_metrics(&relays));
         std::thread::park_timeout(std::time::Duration::from_millis(30));
         relays.iter().all(|server| server.stderr().matches("cannot load").count() >= 2)
     });
-    samples.resize_with(samples.len().max(SAMPLES_MIN), || sample(&relays));
+    samples.resize_with(samples.len().max(SAMPLES_MIN), || sample_metrics(&relays));
     expect_firing(&samples, 2);
 
-    postgres.admin("plain", "DROP TRIGGER fail ON delivery_session");
+    postgres.run_as_superuser("plain", "DROP TRIGGER fail ON delivery_session");
     let mut healthy = None;
     wait_until("both relays see an active relay", || {
-        relays.iter().any(is_active) && healthy.insert(sample(&relays)).iter().all(|[remaining, _]| remaining != "0")
+        relays.iter().any(is_active)
+            && healthy.insert(sample_metrics(&relays)).iter().all(|[remaining, _]| remaining != "0")
     });
     expect_firing(&vec![healthy.unwrap(); SAMPLES_MIN], 0);
 }

@@ -3,15 +3,15 @@
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::{TOKEN, active, await_active, database, records, relay};
-use crate::client::{Server, Stream, nack, task, tracked};
-use crate::restarts::stopped_with;
+use super::{TOKEN, await_active, database_url, list_all_records, start_active_relay, start_relay};
+use crate::client::{Server, Stream, nack, task, tracked_subscription};
+use crate::restarts::stopped_relay_with_fixture;
 use crate::support::postgres::Postgres;
 use crate::support::{Options, wait_until};
 
 /// Runs a command with the database URL, which may be empty. Returns its output, or its error if the status is 1.
 #[track_caller]
-fn run(url: &str, arguments: &[&str]) -> Result<String, String> {
+fn run_cli(url: &str, arguments: &[&str]) -> Result<String, String> {
     let mut options = Options::default();
     let output = options.token(TOKEN).env("AEP_SESSION_DATABASE_URL", url).command().args(arguments).output().unwrap();
     match output.status.code() {
@@ -25,56 +25,56 @@ fn run(url: &str, arguments: &[&str]) -> Result<String, String> {
 #[ignore = "needs PostgreSQL"]
 fn dlq_works_with_an_active_relay_with_none_and_by_url() {
     let postgres = Postgres::start();
-    let url = database(postgres.port);
-    let start = || relay(&url, |options| _ = options.env("AEP_STORE_NAME", "east"));
-    let dlq = |arguments: &[&str]| run(&url, &[&["dlq", "--store-name", "east"], arguments].concat());
+    let url = database_url(postgres.port);
+    let start = || start_relay(&url, |options| _ = options.env("AEP_STORE_NAME", "east"));
+    let dlq = |arguments: &[&str]| run_cli(&url, &[&["dlq", "--store-name", "east"], arguments].concat());
     let parse = |lines: String| lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<Value>>();
     let list = || parse(dlq(&["list", "--json"]).unwrap());
     let mut first = start();
     await_active(&first);
     let mut second = start();
     let tasks = [(); 5].map(|()| task());
-    first.enrol("s", tracked());
-    first.submit(&tasks);
-    first.accept("s", &tasks.each_ref().map(|task| nack(task, false)));
-    let letters = records(&first, "dlq");
+    first.open_and_subscribe("s", tracked_subscription());
+    first.post_as_publisher(&tasks);
+    first.post_expecting_accepted("s", &tasks.each_ref().map(|task| nack(task, false)));
+    let letters = list_all_records(&first, "dlq");
     let id = |index: usize| letters[index]["id"].as_str().unwrap();
     assert_eq!((letters.len(), list()), (5, letters.clone()));
     assert_eq!(parse(dlq(&["show", id(1)]).unwrap()), letters[1..2]);
     assert_eq!(dlq(&["list", "--json", "--session", "other"]).unwrap(), "");
-    assert!(run(&url, &["dlq", "show", id(1)]).is_err(), "the default store has no such dead letter");
+    assert!(run_cli(&url, &["dlq", "show", id(1)]).is_err(), "the default store has no such dead letter");
 
     // The command finds the new active relay.
-    assert!(first.term().success());
+    assert!(first.terminate().success());
     await_active(&second);
     dlq(&["redrive", id(0)]).unwrap();
     assert_eq!(Stream::open(&second, "s").skip_to("task.submitted")["id"], letters[0]["original_event_id"]);
     dlq(&["drop", id(1)]).unwrap();
-    wait_until("both deletions are committed", || second.stat("deadLettered") == 3);
+    wait_until("both deletions are committed", || second.stats_count("deadLettered") == 3);
     let address = format!("http://{}", second.address());
-    run("", &["dlq", "drop", id(2), "--url", &address]).unwrap();
-    assert_eq!(parse(run("", &["dlq", "list", "--json", "--url", &address]).unwrap()), letters[3..]);
+    run_cli("", &["dlq", "drop", id(2), "--url", &address]).unwrap();
+    assert_eq!(parse(run_cli("", &["dlq", "list", "--json", "--url", &address]).unwrap()), letters[3..]);
 
-    assert!(second.term().success());
+    assert!(second.terminate().success());
     assert!(dlq(&["redrive", id(3)]).unwrap_err().contains("active"));
     dlq(&["drop", id(3)]).unwrap();
     assert_eq!(list(), letters[4..]);
     let third = start();
     await_active(&third);
-    assert_eq!((third.stat("deadLettered"), third.stat("pending")), (1, 1));
+    assert_eq!((third.stats_count("deadLettered"), third.stats_count("pending")), (1, 1));
 }
 
 #[track_caller]
-fn copy(url: &str, source: &Server, store: &str) -> Result<String, String> {
-    run(url, &["copy-sessions", "--data-dir", source.directory().to_str().unwrap(), "--store-name", store])
+fn run_copy_sessions(url: &str, source: &Server, store: &str) -> Result<String, String> {
+    run_cli(url, &["copy-sessions", "--data-dir", source.directory().to_str().unwrap(), "--store-name", store])
 }
 
 /// Returns what the API reports about the stored data, without the times that depend on when the relay started.
 #[track_caller]
-fn contents(server: &Server) -> Value {
-    let mut pending = records(server, "pending");
+fn stored_data_report(server: &Server) -> Value {
+    let mut pending = list_all_records(server, "pending");
     pending.iter_mut().for_each(|record| record["next_retry_at"] = Value::Null);
-    json!([server.subscriptions(), pending, records(server, "dlq")])
+    json!([server.subscriptions(), pending, list_all_records(server, "dlq")])
 }
 
 /// `restarts.rs` describes the two data directories.
@@ -82,9 +82,9 @@ fn contents(server: &Server) -> Value {
 #[ignore = "needs PostgreSQL"]
 fn a_copy_of_each_released_schema_serves_the_same_data_as_the_file() {
     let postgres = Postgres::start();
-    let url = database(postgres.port);
+    let url = database_url(postgres.port);
     for (release, pending) in [("0d44905", 2), ("ae8b413", 16)] {
-        let mut source = stopped_with(release);
+        let mut source = stopped_relay_with_fixture(release);
         // Makes the recorded times recent, whenever this test runs.
         let file = Connection::open(source.directory().join("delivery.db")).unwrap();
         file.execute("UPDATE event SET arrived_at_ms = unixepoch() * 1000", []).unwrap();
@@ -93,12 +93,15 @@ fn a_copy_of_each_released_schema_serves_the_same_data_as_the_file() {
                 .unwrap();
         }
         drop(file);
-        let printed = copy(&url, &source, release).unwrap();
+        let printed = run_copy_sessions(&url, &source, release).unwrap();
         assert!(printed.contains(&format!("\npending: {pending}\n")), "{printed}");
 
-        let copied = active(&url, |options| _ = options.env("AEP_STORE_NAME", release));
-        source.crash_into(|options| _ = options.token(TOKEN));
-        assert_eq!((copied.stat("pending"), contents(&copied)), (pending, contents(&source)));
+        let copied = start_active_relay(&url, |options| _ = options.env("AEP_STORE_NAME", release));
+        source.crash_and_restart_with(|options| _ = options.token(TOKEN));
+        assert_eq!(
+            (copied.stats_count("pending"), stored_data_report(&copied)),
+            (pending, stored_data_report(&source))
+        );
         let mut history = Stream::resume(&copied, "audit", "t1");
         history.expect_tasks(&[json!({"id": "t2"}), json!({"id": "t3"})]);
         assert_eq!(history.skip_to("task.submitted")["payload"], "é".repeat(1000));
@@ -109,21 +112,21 @@ fn a_copy_of_each_released_schema_serves_the_same_data_as_the_file() {
 #[ignore = "needs PostgreSQL"]
 fn copy_sessions_refuses_a_running_source_and_a_store_in_use() {
     let postgres = Postgres::start();
-    let url = database(postgres.port);
-    let mut source = Server::plain();
+    let url = database_url(postgres.port);
+    let mut source = Server::start_default();
     let tasks = [task()];
-    source.enrol("s", tracked());
-    source.submit(&tasks);
-    assert!(copy(&url, &source, "default").unwrap_err().contains("stop it first"));
+    source.open_and_subscribe("s", tracked_subscription());
+    source.post_as_publisher(&tasks);
+    assert!(run_copy_sessions(&url, &source, "default").unwrap_err().contains("stop it first"));
     source.kill();
-    let mut target = active(&url, |_| {});
-    assert!(copy(&url, &source, "default").unwrap_err().contains("active"));
-    assert_eq!(target.stat("pending"), 0);
-    assert!(target.term().success());
+    let mut target = start_active_relay(&url, |_| {});
+    assert!(run_copy_sessions(&url, &source, "default").unwrap_err().contains("active"));
+    assert_eq!(target.stats_count("pending"), 0);
+    assert!(target.terminate().success());
 
-    copy(&url, &source, "fresh").unwrap();
-    assert!(copy(&url, &source, "fresh").unwrap_err().contains("not empty"));
-    let copied = active(&url, |options| _ = options.env("AEP_STORE_NAME", "fresh"));
-    copied.submit(&tasks);
-    assert_eq!(copied.stat("pending"), 1, "the deduplication window is copied too");
+    run_copy_sessions(&url, &source, "fresh").unwrap();
+    assert!(run_copy_sessions(&url, &source, "fresh").unwrap_err().contains("not empty"));
+    let copied = start_active_relay(&url, |options| _ = options.env("AEP_STORE_NAME", "fresh"));
+    copied.post_as_publisher(&tasks);
+    assert_eq!(copied.stats_count("pending"), 1, "the deduplication window is copied too");
 }

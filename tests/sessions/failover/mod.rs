@@ -3,17 +3,17 @@
 //! Most tests use a lease that outlasts them, so that a busy machine cannot cause a takeover. They end the lease in the
 //! database when they need one.
 
+#[cfg(feature = "client")]
+mod activity_traffic;
 mod alerts;
 mod commands;
 mod commits;
-mod faults;
-mod link;
+mod database_proxy;
+mod fault_injection;
 mod proxies;
 mod roles;
 mod settings;
 mod takeover;
-#[cfg(feature = "client")]
-mod watchers;
 
 use std::time::Instant;
 
@@ -21,17 +21,17 @@ use serde_json::Value;
 
 use crate::client::{Server, Stream};
 use crate::support::postgres::{Postgres, url};
-use crate::support::{DEADLINE, Options, query, wait_until};
+use crate::support::{DEADLINE, Options, path_with_query, wait_until};
 
 const TOKEN: &str = "sesame";
 
 /// Returns the URL of the test database behind `port`, without TLS.
-fn database(port: u16) -> String {
+fn database_url(port: u16) -> String {
     url(&[port], "plain?sslmode=disable")
 }
 
 #[track_caller]
-fn relay(url: &str, configure: impl FnOnce(&mut Options)) -> Server {
+fn start_relay(url: &str, configure: impl FnOnce(&mut Options)) -> Server {
     Server::start(|options| {
         configure(options.token(TOKEN).env("AEP_SESSION_DATABASE_URL", url).env("AEP_LEASE_TIME", 120));
     })
@@ -39,8 +39,8 @@ fn relay(url: &str, configure: impl FnOnce(&mut Options)) -> Server {
 
 /// Starts a relay and waits until it holds the lease.
 #[track_caller]
-fn active(url: &str, configure: impl FnOnce(&mut Options)) -> Server {
-    let server = relay(url, configure);
+fn start_active_relay(url: &str, configure: impl FnOnce(&mut Options)) -> Server {
+    let server = start_relay(url, configure);
     await_active(&server);
     server
 }
@@ -62,7 +62,7 @@ fn await_log(server: &Server, text: &str) {
 
 /// Reads a stream to its clean end.
 #[track_caller]
-fn await_end(stream: &mut Stream) {
+fn await_stream_end(stream: &mut Stream) {
     let began = Instant::now();
     while stream.next().is_some() {
         assert!(began.elapsed() < DEADLINE, "the stream stays open");
@@ -73,24 +73,24 @@ const EXPIRE_LEASES: &str = "UPDATE delivery_store SET expires_at = now()";
 
 /// Returns the event ids of the pending deliveries in the database, in sequence order.
 #[track_caller]
-fn stored(postgres: &Postgres) -> Vec<Value> {
+fn stored_pending_ids(postgres: &Postgres) -> Vec<Value> {
     let sql = "SELECT convert_from(event_id, 'UTF8') FROM delivery_pending ORDER BY sequence";
-    postgres.admin("plain", sql).lines().map(Value::from).collect()
+    postgres.run_as_superuser("plain", sql).lines().map(Value::from).collect()
 }
 
-fn ids(events: &[Value]) -> Vec<Value> {
+fn event_ids(events: &[Value]) -> Vec<Value> {
     events.iter().map(|event| event["id"].clone()).collect()
 }
 
 /// Returns the records on all pages of `/aep/api/{list}`.
 #[track_caller]
-fn records(server: &Server, list: &str) -> Vec<Value> {
+fn list_all_records(server: &Server, list: &str) -> Vec<Value> {
     let mut found = Vec::new();
     let mut after = None::<String>;
     loop {
         let mut parameters = vec![("limit", "1000")];
         parameters.extend(after.as_deref().map(|after| ("after", after)));
-        let page = server.get(&query(&format!("/aep/api/{list}"), &parameters)).json();
+        let page = server.get(&path_with_query(&format!("/aep/api/{list}"), &parameters)).json();
         found.extend_from_slice(page["records"].as_array().unwrap_or_else(|| panic!("{page}")));
         match page["next"].as_str() {
             Some(next) => after = Some(next.to_owned()),

@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use ureq::Agent;
 
-use super::{TOKEN, active, await_active, database, ids, relay, stored};
-use crate::client::{ack, event, lines, task, tracked, with};
+use super::{TOKEN, await_active, database_url, event_ids, start_active_relay, start_relay, stored_pending_ids};
+use crate::client::{ack, event, task, to_ndjson, tracked_subscription, with_member};
 use crate::support::port::{free_address, free_port};
 use crate::support::postgres::{Certificates, Postgres};
 use crate::support::{self, DEADLINE, Options, Sse, require, wait_until};
@@ -18,7 +18,7 @@ use crate::support::{self, DEADLINE, Options, Sse, require, wait_until};
 const MANUAL: &str = include_str!("../../../docs/guide/proxies.md");
 
 /// Returns the generated configuration for `program`, edited as the manual's code block in that language says.
-fn recipe(program: &str) -> String {
+fn config_from_recipe(program: &str) -> String {
     let generated = Options::default().command().args(["generate", program]).output().unwrap();
     let mut site = String::from_utf8(generated.stdout).unwrap();
     let (_, section) = MANUAL.split_once("## Route to the active relay").unwrap();
@@ -43,7 +43,7 @@ impl Balancer {
     pub fn start(program: &str, relays: [SocketAddr; 2], changes: &[(&str, &str)]) -> Self {
         let (mut command, files) = (Command::new(require::program(program)), Certificates::new());
         let address = free_address();
-        let (mut site, directory, path) = (recipe(program), files.path(""), files.path("site.conf"));
+        let (mut site, directory, path) = (config_from_recipe(program), files.path(""), files.path("site.conf"));
         let mut edits = vec![("10.0.0.1:8787", relays[0].to_string()), ("10.0.0.2:8787", relays[1].to_string())];
         edits.extend(changes.iter().map(|(old, new)| (*old, (*new).to_owned())));
         if program == "nginx" {
@@ -113,13 +113,13 @@ impl Client {
 
     /// Posts `session.opened` and `events`. Returns whether the response was 202, which must then accept all of them.
     pub fn submit(&self, session: &str, events: &[Value]) -> bool {
-        let body = lines(&[&[event("session.opened", json!({}))], events].concat());
+        let body = to_ndjson(&[&[event("session.opened", json!({}))], events].concat());
         let outcome = self.post(&format!("/aep/events?session_id={session}"), &body);
         outcome.inspect(|outcome| assert_eq!(outcome["accepted"], events.len() + 1, "{outcome}")).is_some()
     }
 
     /// Opens a session's stream and returns its tasks until it ends.
-    pub fn tasks(&self, parameters: &str) -> Option<impl Iterator<Item = Value> + use<>> {
+    pub fn stream_tasks(&self, parameters: &str) -> Option<impl Iterator<Item = Value> + use<>> {
         let response = self.get(&format!("/aep/events?{parameters}")).filter(|response| response.status() == 200)?;
         let lines = BufReader::new(response.into_body().into_reader()).lines().map_while(Result::ok);
         let events = lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
@@ -132,8 +132,8 @@ fn expect_recipe_follows_the_lease(program: &str) {
     let postgres = Postgres::start();
     // A quiet stream ends soon, so that a missing task fails the test instead of hanging it.
     let configure = |options: &mut Options| _ = options.env("AEP_SESSION_IDLE_TIME", DEADLINE.as_secs());
-    let mut first = active(&database(postgres.port), configure);
-    let second = relay(&database(postgres.port), configure);
+    let mut first = start_active_relay(&database_url(postgres.port), configure);
+    let second = start_relay(&database_url(postgres.port), configure);
     // The standby is listed first, so it gets the activity events.
     let balancer = Balancer::start(program, [second.address(), first.address()], &[]);
     let client = Client::new(balancer.address, DEADLINE);
@@ -142,10 +142,10 @@ fn expect_recipe_follows_the_lease(program: &str) {
         wait_until("the balancer finds the active relay", || (0..4).all(is_served));
     };
     await_routing();
-    assert!(client.submit("s", &[event("subscription.requested", tracked())]));
-    let mut stream = client.tasks("session_id=s").unwrap();
+    assert!(client.submit("s", &[event("subscription.requested", tracked_subscription())]));
+    let mut stream = client.stream_tasks("session_id=s").unwrap();
     // nginx must be able to resend a body that does not fit in its memory buffers.
-    let tasks = [(); 4].map(|()| with(task(), "payload", "x".repeat(100_000)));
+    let tasks = [(); 4].map(|()| with_member(task(), "payload", "x".repeat(100_000)));
     for task in &tasks {
         assert!(client.submit("boss", std::slice::from_ref(task)));
         assert_eq!(stream.next().unwrap()["id"], task["id"]);
@@ -156,13 +156,13 @@ fn expect_recipe_follows_the_lease(program: &str) {
         consumer.expect(&[activity]);
     }
 
-    assert!(first.term().success());
+    assert!(first.terminate().success());
     assert_eq!(stream.next(), None);
     await_active(&second);
     await_routing();
-    assert_eq!(ids(&client.tasks("session_id=s").unwrap().take(4).collect::<Vec<_>>()), ids(&tasks));
+    assert_eq!(event_ids(&client.stream_tasks("session_id=s").unwrap().take(4).collect::<Vec<_>>()), event_ids(&tasks));
     assert!(client.submit("s", &tasks.each_ref().map(ack)));
-    assert!(stored(&postgres).is_empty());
+    assert!(stored_pending_ids(&postgres).is_empty());
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn the_nginx_recipe_sends_sessions_to_the_active_relay() {
 #[test]
 #[ignore = "needs haproxy, nginx and openssl"]
 fn both_recipes_answer_503_with_retry_after_while_no_relay_is_active() {
-    let relays = [(); 2].map(|()| relay(&database(free_port()), |_| {}));
+    let relays = [(); 2].map(|()| start_relay(&database_url(free_port()), |_| {}));
     for program in ["haproxy", "nginx"] {
         let addresses = relays.each_ref().map(|server| server.address());
         let balancer = Balancer::start(program, addresses, &[]);

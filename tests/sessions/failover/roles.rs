@@ -4,25 +4,27 @@ use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use super::{TOKEN, active, await_active, await_log, database, is_active, relay, stored};
-use crate::client::{Server, Stream, lines, nack, refused, task, tracked};
+use super::{
+    TOKEN, await_active, await_log, database_url, is_active, start_active_relay, start_relay, stored_pending_ids,
+};
+use crate::client::{Server, Stream, expect_error_response, nack, task, to_ndjson, tracked_subscription};
 use crate::support::port::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::{self, Http, Options, Sse, request, wait_until};
 
-fn with_admin(options: &mut Options) {
+fn enable_admin_listener(options: &mut Options) {
     options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test");
 }
 
 #[track_caller]
 fn admin_get(server: &Server, target: &str) -> support::Response {
-    let mut http = Http::to(server.admin_address());
+    let mut http = Http::connect_to(server.admin_address());
     http.send(request("GET", target, &[], b""));
-    http.response()
+    http.read_response()
 }
 
 #[track_caller]
-fn lease(server: &Server) -> Value {
+fn lease_state(server: &Server) -> Value {
     admin_get(server, "/state").json()["lease"].clone()
 }
 
@@ -33,7 +35,7 @@ fn role_gauges(server: &Server) -> [u64; 2] {
 }
 
 #[track_caller]
-fn remaining_seconds(server: &Server) -> f64 {
+fn lease_remaining_seconds(server: &Server) -> f64 {
     let metrics = server.metrics();
     metrics.lines().find_map(|line| line.strip_prefix("aep_relay_lease_remaining_seconds ")).unwrap().parse().unwrap()
 }
@@ -42,16 +44,16 @@ fn remaining_seconds(server: &Server) -> f64 {
 #[ignore = "needs PostgreSQL"]
 fn a_standby_refuses_session_requests_and_serves_the_activity_relay() {
     let postgres = Postgres::start();
-    let first = active(&database(postgres.port), |_| {});
-    let standby = relay(&database(postgres.port), with_admin);
-    first.enrol("s", tracked());
+    let first = start_active_relay(&database_url(postgres.port), |_| {});
+    let standby = start_relay(&database_url(postgres.port), enable_admin_listener);
+    first.open_and_subscribe("s", tracked_subscription());
     await_log(&first, "took the lease");
     await_log(&standby, "is a standby");
 
     for (server, status, role) in [(&first, 200, "active"), (&standby, 503, "standby")] {
         let health = Http::exchange(server, request("GET", "/healthz/active", &[], b"")).1;
         assert_eq!((health.status, health.json()), (status, json!({"role": role})));
-        assert_eq!(health.field("retry-after").is_some(), status == 503);
+        assert_eq!(health.header("retry-after").is_some(), status == 503);
         assert_eq!(server.request("HEAD", "/healthz/active", &[], b"").status, status);
         assert_eq!(server.get("/healthz").status, 200);
         assert!(!server.directory().join("delivery.db").exists());
@@ -61,16 +63,16 @@ fn a_standby_refuses_session_requests_and_serves_the_activity_relay() {
     let reads = ["events?session_id=s", "api/stats", "api/pending", "api/subscriptions", "api/dlq"];
     let reads = reads.map(|path| standby.get(&format!("/aep/{path}")));
     let writes = [
-        standby.post_to("s", lines(&[task()])),
+        standby.post_to_session("s", to_ndjson(&[task()])),
         standby.request("POST", "/aep/api/dlq/dl_0/redrive", &[], b""),
         standby.request("DELETE", "/aep/api/subscriptions/sub_0", &[], b""),
     ];
     for response in reads.iter().chain(&writes) {
-        assert!(refused(response, 503, "internal_error").contains("standby"));
-        assert_eq!((response.field("retry-after"), &response.json()["error"]["retryable"]), (Some("1"), &json!(true)));
+        assert!(expect_error_response(response, 503, "internal_error").contains("standby"));
+        assert_eq!((response.header("retry-after"), &response.json()["error"]["retryable"]), (Some("1"), &json!(true)));
     }
-    refused(&Http::exchange(&standby, request("GET", "/aep/events", &[], b"")).1, 401, "unauthorized");
-    assert!(stored(&postgres).is_empty());
+    expect_error_response(&Http::exchange(&standby, request("GET", "/aep/events", &[], b"")).1, 401, "unauthorized");
+    assert!(stored_pending_ids(&postgres).is_empty());
 
     let mut stream = Sse::open(&standby, "/stream");
     let activity = [support::event("agent", 1).build()];
@@ -80,7 +82,7 @@ fn a_standby_refuses_session_requests_and_serves_the_activity_relay() {
 
 #[test]
 fn a_relay_on_sqlite_has_no_role() {
-    let server = Server::plain();
+    let server = Server::start_default();
     assert_eq!((server.get("/healthz/active").status, role_gauges(&server)), (404, [0, 0]));
 }
 
@@ -88,12 +90,14 @@ fn a_relay_on_sqlite_has_no_role() {
 #[ignore = "needs PostgreSQL"]
 fn metrics_and_state_follow_a_handover() {
     let postgres = Postgres::start();
-    let mut first = active(&database(postgres.port), with_admin);
-    let second = relay(&database(postgres.port), with_admin);
-    wait_until("both report the lease", || lease(&first)["role"] == "active" && remaining_seconds(&second) > 0.0);
-    let term = lease(&first)["term"].as_u64().unwrap();
+    let mut first = start_active_relay(&database_url(postgres.port), enable_admin_listener);
+    let second = start_relay(&database_url(postgres.port), enable_admin_listener);
+    wait_until("both report the lease", || {
+        lease_state(&first)["role"] == "active" && lease_remaining_seconds(&second) > 0.0
+    });
+    let term = lease_state(&first)["term"].as_u64().unwrap();
     for (server, role, gauges) in [(&first, "active", [1, 0]), (&second, "standby", [0, 1])] {
-        let lease = lease(server);
+        let lease = lease_state(server);
         let remaining_ms = &lease["remaining_ms"];
         let expected = json!({
             "store": "default", "role": role, "term": term, "holder": first.address().to_string(),
@@ -101,13 +105,13 @@ fn metrics_and_state_follow_a_handover() {
         });
         assert_eq!(lease, expected);
         assert!((60_000..=120_000).contains(&remaining_ms.as_u64().unwrap()), "{lease}");
-        assert!((60.0..=120.0).contains(&remaining_seconds(server)));
+        assert!((60.0..=120.0).contains(&lease_remaining_seconds(server)));
         assert_eq!((role_gauges(server), server.metric("lease_takeovers", "")), (gauges, gauges[0]));
     }
 
-    assert!(first.term().success());
-    wait_until("the standby reports its new role", || lease(&second)["role"] == "active");
-    let lease = lease(&second);
+    assert!(first.terminate().success());
+    wait_until("the standby reports its new role", || lease_state(&second)["role"] == "active");
+    let lease = lease_state(&second);
     assert_eq!(lease["holder"], second.address().to_string());
     assert!(lease["term"].as_u64().unwrap() > term, "{lease}");
     assert_eq!(role_gauges(&second), [1, 0]);
@@ -118,21 +122,21 @@ fn metrics_and_state_follow_a_handover() {
 #[ignore = "needs PostgreSQL"]
 fn a_relay_starts_as_a_standby_while_the_database_is_down() {
     let postgres = Postgres::start();
-    postgres.control("stop -D primary");
-    let server = relay(&database(postgres.port), with_admin);
-    wait_until("the error is reported", || lease(&server)["error"].is_string());
-    assert!(!is_active(&server) && server.metric("lease_errors", "") > 0 && remaining_seconds(&server) == 0.0);
-    postgres.control(&format!("start -D primary -o -p{}", postgres.port));
+    postgres.run_pg_ctl("stop -D primary");
+    let server = start_relay(&database_url(postgres.port), enable_admin_listener);
+    wait_until("the error is reported", || lease_state(&server)["error"].is_string());
+    assert!(!is_active(&server) && server.metric("lease_errors", "") > 0 && lease_remaining_seconds(&server) == 0.0);
+    postgres.run_pg_ctl(&format!("start -D primary -o -p{}", postgres.port));
     await_active(&server);
-    assert_eq!(lease(&server)["error"], Value::Null);
-    server.enrol("s", tracked());
-    server.submit(&[task()]);
-    assert_eq!(stored(&postgres).len(), 1);
+    assert_eq!(lease_state(&server)["error"], Value::Null);
+    server.open_and_subscribe("s", tracked_subscription());
+    server.post_as_publisher(&[task()]);
+    assert_eq!(stored_pending_ids(&postgres).len(), 1);
 }
 
 /// Starts a relay that must exit with `status` and print `reason`, but no password.
 #[track_caller]
-pub fn expect_no_start(settings: &[(&str, &str)], status: i32, reason: &str) {
+pub fn expect_startup_failure(settings: &[(&str, &str)], status: i32, reason: &str) {
     let mut options = Options::default();
     for (name, value) in settings {
         options.token(TOKEN).env(name, value);
@@ -155,50 +159,51 @@ pub fn expect_no_start(settings: &[(&str, &str)], status: i32, reason: &str) {
 #[ignore = "needs PostgreSQL"]
 fn a_refused_login_or_a_newer_schema_stops_startup() {
     let postgres = Postgres::start();
-    let url = database(postgres.port);
+    let url = database_url(postgres.port);
     let expect = |url: &str, reason: &str| {
-        expect_no_start(&[("AEP_SESSIONS", "on"), ("AEP_SESSION_DATABASE_URL", url)], 1, reason);
+        expect_startup_failure(&[("AEP_SESSIONS", "on"), ("AEP_SESSION_DATABASE_URL", url)], 1, reason);
     };
     expect(&url.replace("word@", "wrong@"), "password authentication failed");
-    drop(active(&url, |_| {}));
-    postgres.admin("plain", "UPDATE delivery_schema SET version = version + 1");
+    drop(start_active_relay(&url, |_| {}));
+    postgres.run_as_superuser("plain", "UPDATE delivery_schema SET version = version + 1");
     expect(&url, "upgrade aep-relay");
 }
 
 #[test]
 fn invalid_failover_settings_are_usage_errors() {
-    let url = database(free_port());
+    let url = database_url(free_port());
     for (name, value) in [("AEP_STORE_NAME", "Eu West"), ("AEP_LEASE_TIME", "0.5"), ("AEP_LEASE_TIME", "301")] {
-        expect_no_start(&[("AEP_SESSIONS", "on"), ("AEP_SESSION_DATABASE_URL", &url), (name, value)], 2, name);
+        expect_startup_failure(&[("AEP_SESSIONS", "on"), ("AEP_SESSION_DATABASE_URL", &url), (name, value)], 2, name);
     }
-    expect_no_start(&[("AEP_DEVICES", "on"), ("AEP_DEVICE_FAILOVER", "on")], 2, "needs AEP_DATABASE_URL");
+    expect_startup_failure(&[("AEP_DEVICES", "on"), ("AEP_DEVICE_FAILOVER", "on")], 2, "needs AEP_DATABASE_URL");
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn named_stores_in_one_database_have_their_own_lease_and_data() {
     let postgres = Postgres::start();
-    let start = |store: &str| relay(&database(postgres.port), |options| _ = options.env("AEP_STORE_NAME", store));
+    let start =
+        |store: &str| start_relay(&database_url(postgres.port), |options| _ = options.env("AEP_STORE_NAME", store));
     let mut relays = ["east", "west"].map(start);
     // The stores use the same session names and events, so their rows differ only in the store.
     let tasks = [task(), task(), task()];
     for server in &relays {
         await_active(server);
-        server.enrol("s", tracked());
-        server.submit(&tasks);
+        server.open_and_subscribe("s", tracked_subscription());
+        server.post_as_publisher(&tasks);
     }
     let east_standby = start("east");
     Stream::open(&relays[0], "s").expect_tasks(&tasks);
-    relays[0].accept("s", &[crate::client::ack(&tasks[0]), nack(&tasks[1], false)]);
+    relays[0].post_expecting_accepted("s", &[crate::client::ack(&tasks[0]), nack(&tasks[1], false)]);
 
-    assert!(relays[1].term().success());
+    assert!(relays[1].terminate().success());
     let west = start("west");
     await_active(&west);
     assert!(is_active(&relays[0]) && !is_active(&east_standby));
-    assert_eq!((west.subscriptions().len(), west.stat("pending"), west.stat("deadLettered")), (1, 3, 0));
+    assert_eq!((west.subscriptions().len(), west.stats_count("pending"), west.stats_count("deadLettered")), (1, 3, 0));
 
-    assert!(relays[0].term().success());
+    assert!(relays[0].terminate().success());
     await_active(&east_standby);
-    assert_eq!((east_standby.stat("pending"), east_standby.stat("deadLettered")), (1, 1));
+    assert_eq!((east_standby.stats_count("pending"), east_standby.stats_count("deadLettered")), (1, 1));
     Stream::open(&east_standby, "s").expect_tasks(from_ref(&tasks[2]));
 }

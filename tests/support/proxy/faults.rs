@@ -45,7 +45,7 @@ impl Faults {
     }
 
     /// Closes every connection. New connections are not affected.
-    pub fn cut(&self) {
+    pub fn disconnect_all(&self) {
         let mut state = self.state();
         for connection in state.connections.drain(..).filter_map(|connection| connection.upgrade()) {
             connection.close();
@@ -54,14 +54,14 @@ impl Faults {
         state.has_connected = false;
     }
 
-    /// Closes every connection, and closes new ones right after the TCP handshake until `Proxy::accept` is called.
-    pub fn cut_and_reject(&self) {
+    /// Closes every connection, and closes new ones right after the TCP handshake until `Proxy::resume_accepting` is called.
+    pub fn disconnect_and_reject(&self) {
         self.state().is_rejecting = true;
-        self.cut();
+        self.disconnect_all();
     }
 
     /// Makes the existing connections discard everything, including a FIN. New connections are not affected.
-    pub fn silence(&self) {
+    pub fn blackhole_connections(&self) {
         let mut state = self.state();
         state.silenced = state.connections.iter().filter_map(Weak::upgrade).collect();
         for connection in &state.silenced {
@@ -70,21 +70,21 @@ impl Faults {
     }
 
     /// Sets which directions are held, as in a network partition. Held bytes and FINs arrive after the release.
-    pub fn hold(&self, to_server: bool, to_client: bool) {
+    pub fn hold_traffic(&self, to_server: bool, to_client: bool) {
         self.state().held = [to_server, to_client];
         self.changed.notify_all();
     }
 
-    /// Ends a [`Self::hold`].
-    pub fn release(&self) {
-        self.hold(false, false);
+    /// Ends a [`Self::hold_traffic`].
+    pub fn release_traffic(&self) {
+        self.hold_traffic(false, false);
     }
 
     /// Holds both directions until `action` has returned.
-    pub fn stalled_during(&self, action: impl FnOnce()) {
-        self.hold(true, true);
+    pub fn stall_during(&self, action: impl FnOnce()) {
+        self.hold_traffic(true, true);
         action();
-        self.release();
+        self.release_traffic();
     }
 
     /// Pauses before forwarding each read of up to 64 KiB. This also limits the throughput.
@@ -104,7 +104,7 @@ impl Faults {
     }
 
     /// Returns whether the bytes that [`Self::stall_after`] allowed have passed.
-    pub fn is_spent(&self) -> bool {
+    pub fn is_allowance_used_up(&self) -> bool {
         self.state().allowance == Some(0)
     }
 

@@ -1,6 +1,6 @@
 //! A loopback TCP proxy that injects network faults.
 //!
-//! [`Proxy::to`] forwards bytes unchanged. [`Proxy::with_handler`] lets a test route or rewrite each connection.
+//! [`Proxy::forward_to`] forwards bytes unchanged. [`Proxy::with_handler`] lets a test route or rewrite each connection.
 //! The methods of [`Faults`] apply to both. Every socket has `TCP_NODELAY`.
 
 mod connection;
@@ -36,13 +36,13 @@ struct Acceptor {
 
 impl Proxy {
     /// Starts a proxy that forwards to `server`. While the server is down, it closes each new connection.
-    pub fn to(server: impl ToSocketAddrs + Send + Sync + 'static) -> Self {
+    pub fn forward_to(server: impl ToSocketAddrs + Send + Sync + 'static) -> Self {
         Self::with_handler(move |client| client.forward(&server, b""))
     }
 
     /// Starts a proxy with a 128 KiB receive buffer toward `server`, so that a stall soon causes backpressure.
-    pub fn narrow(server: SocketAddr) -> Self {
-        let proxy = Self::to(server);
+    pub fn with_small_buffer(server: SocketAddr) -> Self {
+        let proxy = Self::forward_to(server);
         proxy.state().receive_buffer = Some(128 << 10);
         proxy
     }
@@ -55,7 +55,7 @@ impl Proxy {
             handler: Arc::new(handler),
             acceptor: Mutex::default(),
         };
-        proxy.accept();
+        proxy.resume_accepting();
         proxy
     }
 
@@ -76,14 +76,14 @@ impl Proxy {
         std::mem::ManuallyDrop::new(self).address
     }
 
-    /// Serves new connections again after [`Self::refuse`] or [`Faults::cut_and_reject`].
-    pub fn accept(&self) {
+    /// Serves new connections again after [`Self::refuse_connections`] or [`Faults::disconnect_and_reject`].
+    pub fn resume_accepting(&self) {
         self.state().is_rejecting = false;
         self.acceptor.lock().unwrap().get_or_insert_with(|| self.listen());
     }
 
     /// Refuses new connections, as the port of a stopped server does. Existing connections continue.
-    pub fn refuse(&self) {
+    pub fn refuse_connections(&self) {
         let Some(acceptor) = self.acceptor.lock().unwrap().take() else { return };
         self.state().is_rejecting = true;
         // Only Linux can shut down a listener. On other systems, new connections are accepted and closed.
@@ -95,11 +95,11 @@ impl Proxy {
     }
 
     /// Cuts every connection, and refuses new connections until `action` has returned.
-    pub fn down_during(&self, action: impl FnOnce()) {
-        self.refuse();
-        self.cut();
+    pub fn simulate_outage(&self, action: impl FnOnce()) {
+        self.refuse_connections();
+        self.disconnect_all();
         action();
-        self.accept();
+        self.resume_accepting();
     }
 
     fn listen(&self) -> Acceptor {
@@ -135,10 +135,10 @@ impl Deref for Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.refuse();
-        self.cut();
+        self.refuse_connections();
+        self.disconnect_all();
         // Wake the forwarding threads so that they exit.
-        self.release();
+        self.release_traffic();
         self.stall_after(usize::MAX);
     }
 }

@@ -4,12 +4,14 @@ mod search;
 
 use std::time::{Duration, Instant};
 
-use crate::load::arguments::{BackgroundConsumerArgs, CONSUMERS_MAX, Command, Common, ConsumerArgs, Filter, LoadArgs};
+use crate::load::arguments::{
+    BackgroundConsumerArgs, CONSUMERS_MAX, Command, CommonArgs, ConsumerArgs, Filter, LoadArgs,
+};
 use crate::load::failure::{Failure, is_out_of_ports};
-use crate::load::report::{Report, Step, Steps, Verdict};
+use crate::load::report::{Report, SearchStep, SearchSteps, Verdict};
 use crate::load::schedule::Bottleneck;
 use crate::load::target::Target;
-use crate::load::units::{duration, shown};
+use crate::load::units::{format_duration, format_number};
 
 use search::{Search, Trial};
 
@@ -30,10 +32,10 @@ const PUBLISHERS_HEADROOM: f64 = 4.0;
 const USEFUL_GAIN: f64 = 1.1;
 
 /// Runs and judges another scenario.
-type RunScenario<'a> = &'a dyn Fn(&Command, &Common) -> Result<Report, Failure>;
+type RunScenario<'a> = &'a dyn Fn(&Command, &CommonArgs) -> Result<Report, Failure>;
 
 pub(super) fn run(
-    common: &Common,
+    common: &CommonArgs,
     consumers: &ConsumerArgs,
     load: &LoadArgs,
     time_limit: Duration,
@@ -50,18 +52,18 @@ pub(super) fn run(
         return Err(Failure::Usage(format!("--time-limit: one step and its confirmation take {needed}; allow more")));
     }
     let p99 = common.p99.unwrap_or(DEFAULT_P99);
-    let common = Common { p99: Some(p99), deadline: Instant::now().checked_add(time_limit), ..common.clone() };
+    let common = CommonArgs { p99: Some(p99), deadline: Instant::now().checked_add(time_limit), ..common.clone() };
     let (unit, search) = match load.pace.rate {
         Some(_) => ("consumers", Search::new(consumers.consumers, CONSUMERS_MAX)),
         None => ("events/s", Search::new(FIRST_RATE * load.pace.batch, RATE_MAX)),
     };
-    let mut capacity = Capacity {
+    let mut capacity = CapacitySearch {
         common: &common,
         consumers,
         load,
         run_scenario,
         search,
-        steps: Steps { unit, p99, steps: Vec::new() },
+        steps: SearchSteps { unit, p99, steps: Vec::new() },
         step_time: load.pace.warmup + load.pace.duration,
         publishers: load.pace.publishers,
         publishers_max: PUBLISHERS_MAX,
@@ -71,11 +73,11 @@ pub(super) fn run(
         limit: None,
     };
     let ending = capacity.search()?;
-    Ok(capacity.report(ending))
+    Ok(capacity.into_report(ending))
 }
 
 /// How a search ended.
-enum Ending {
+enum SearchOutcome {
     Finished,
     /// By a signal or the time limit.
     Interrupted,
@@ -86,13 +88,13 @@ enum Ending {
 }
 
 /// A search in progress.
-struct Capacity<'a> {
-    common: &'a Common,
+struct CapacitySearch<'a> {
+    common: &'a CommonArgs,
     consumers: &'a ConsumerArgs,
     load: &'a LoadArgs,
     run_scenario: RunScenario<'a>,
     search: Search,
-    steps: Steps,
+    steps: SearchSteps,
     /// How long the latest short run took, including its setup.
     step_time: Duration,
     publishers: u32,
@@ -108,43 +110,43 @@ struct Capacity<'a> {
     limit: Option<(u32, Bottleneck, String)>,
 }
 
-impl Capacity<'_> {
-    fn search(&mut self) -> Result<Ending, Failure> {
-        while let Some(trial) = self.search.next(self.must_hurry()) {
-            let Some((step, report)) = self.try_load(trial)? else { return Ok(Ending::Interrupted) };
+impl CapacitySearch<'_> {
+    fn search(&mut self) -> Result<SearchOutcome, Failure> {
+        while let Some(trial) = self.search.next_trial(self.is_short_of_time()) {
+            let Some((step, report)) = self.try_load(trial)? else { return Ok(SearchOutcome::Interrupted) };
             if report.is_corrupt() {
-                return Ok(Ending::Corrupt(trial.load, Box::new(report)));
+                return Ok(SearchOutcome::Corrupt(trial.load, Box::new(report)));
             }
             self.record(trial, &step, report);
             if step.miss.is_some() && !self.await_recovery() && !self.common.is_signalled() {
-                return Ok(Ending::ServerGone(trial.load));
+                return Ok(SearchOutcome::ServerGone(trial.load));
             }
         }
-        Ok(Ending::Finished)
+        Ok(SearchOutcome::Finished)
     }
 
     /// Runs a load, and runs it again if the first failure may not be the server's. Returns `None` if interrupted.
-    fn try_load(&mut self, trial: Trial) -> Result<Option<(Step, Report)>, Failure> {
-        let publishers = self.possible_publishers(trial, self.publishers);
-        let Some((step, first)) = self.run_whole_step(trial, publishers)? else { return Ok(None) };
+    fn try_load(&mut self, trial: Trial) -> Result<Option<(SearchStep, Report)>, Failure> {
+        let publishers = self.nearest_publisher_count(trial, self.publishers);
+        let Some((step, first)) = self.run_step_with_retry(trial, publishers)? else { return Ok(None) };
         // Proxies, and the relay itself, handle a connection's requests one at a time.
-        let factor = first.publishers_factor().filter(|_| !self.is_saturated);
+        let factor = first.needed_publishers_factor().filter(|_| !self.is_saturated);
         let wanted = factor.map_or(publishers, |factor| (f64::from(publishers) * factor * PUBLISHERS_HEADROOM) as u32);
         // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
         let is_median_fast = step.p50_us.is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
         let may_be_noise = first.verdict() == Verdict::TooSlow && is_median_fast && !trial.confirms;
         loop {
-            let more = self.possible_publishers(trial, wanted);
+            let more = self.nearest_publisher_count(trial, wanted);
             if self.is_server_gone || (more == publishers && !may_be_noise) {
                 return Ok(Some((step, first)));
             }
-            let Some((repeated, second)) = self.run_whole_step(trial, more)? else { return Ok(None) };
+            let Some((repeated, second)) = self.run_step_with_retry(trial, more)? else { return Ok(None) };
             if more > publishers {
-                let rate = |report: &Report| report.value("events_per_s").unwrap_or(0.0);
+                let rate = |report: &Report| report.figure_value("events_per_s").unwrap_or(0.0);
                 if second.incomplete.is_some() && !second.is_corrupt() {
                     // The server may have refused the added publishers, which says nothing about the load.
                     self.publishers_max = publishers.midpoint(more);
-                    if self.must_hurry() {
+                    if self.is_short_of_time() {
                         return Ok(Some((step, first)));
                     }
                     continue;
@@ -160,7 +162,7 @@ impl Capacity<'_> {
     }
 
     /// Runs a step, and repeats it once if it ends early. A limit ends it again, but a restart of the server does not.
-    fn run_whole_step(&mut self, trial: Trial, publishers: u32) -> Result<Option<(Step, Report)>, Failure> {
+    fn run_step_with_retry(&mut self, trial: Trial, publishers: u32) -> Result<Option<(SearchStep, Report)>, Failure> {
         let outcome = self.run_step(trial, publishers)?;
         let ended_early =
             outcome.as_ref().is_some_and(|(_, report)| report.incomplete.is_some() && !report.is_corrupt());
@@ -168,40 +170,40 @@ impl Capacity<'_> {
     }
 
     /// Runs and prints one step. Returns `None` if it was interrupted.
-    fn run_step(&mut self, trial: Trial, publishers: u32) -> Result<Option<(Step, Report)>, Failure> {
+    fn run_step(&mut self, trial: Trial, publishers: u32) -> Result<Option<(SearchStep, Report)>, Failure> {
         let began = Instant::now();
-        let outcome = (self.run_scenario)(&self.scenario(trial, publishers), self.common);
+        let outcome = (self.run_scenario)(&self.trial_command(trial, publishers), self.common);
         if self.common.is_interrupted() {
             return Ok(None);
         }
         let report = match outcome {
             Ok(report) => report,
-            Err(failure) if self.is_mistake(&failure) => return Err(failure),
-            Err(failure) => failed_run(&failure),
+            Err(failure) if self.is_fatal_failure(&failure) => return Err(failure),
+            Err(failure) => failure_report(&failure),
         };
         if !trial.confirms {
             self.step_time = began.elapsed();
         }
-        let step = Step::of(trial.load, publishers, trial.confirms, &report);
-        self.common.progress.print(&step.line(self.steps.unit));
+        let step = SearchStep::from_report(trial.load, publishers, trial.confirms, &report);
+        self.common.progress.print(&step.format_line(self.steps.unit));
         self.steps.steps.push(step.clone());
         Ok(Some((step, report)))
     }
 
     /// Returns whether a failure ends the search, because no load has run yet and a lower one would fail too.
-    fn is_mistake(&self, failure: &Failure) -> bool {
+    fn is_fatal_failure(&self, failure: &Failure) -> bool {
         self.steps.steps.is_empty() && !(failure.is_overload() && self.load.pace.rate.is_some())
     }
 
     /// Returns whether another run would leave too little time for a confirmation.
-    fn must_hurry(&self) -> bool {
+    fn is_short_of_time(&self) -> bool {
         // A run that fails can take twice as long, because its backlog must drain.
         let needed = self.step_time.saturating_mul(3).saturating_add(self.load.pace.duration * CONFIRMATION_FACTOR);
         self.common.deadline.is_some_and(|deadline| deadline.saturating_duration_since(Instant::now()) < needed)
     }
 
     /// Returns the number of publishers that comes closest to `wanted` in this trial.
-    fn possible_publishers(&self, trial: Trial, wanted: u32) -> u32 {
+    fn nearest_publisher_count(&self, trial: Trial, wanted: u32) -> u32 {
         // Each publisher needs a session, and a session without consumers would change the workload.
         let followed = match self.consumers.filter {
             Filter::All => u32::MAX,
@@ -214,7 +216,7 @@ impl Capacity<'_> {
         if self.load.pace.rate.is_some() { trial.load } else { self.consumers.consumers }
     }
 
-    fn scenario(&self, trial: Trial, publishers: u32) -> Command {
+    fn trial_command(&self, trial: Trial, publishers: u32) -> Command {
         let consumers = ConsumerArgs { consumers: self.consumer_count(trial), ..self.consumers.clone() };
         let mut load = self.load.clone();
         load.pace.publishers = publishers;
@@ -223,7 +225,7 @@ impl Capacity<'_> {
         Command::Fanout { consumers, load, background: BackgroundConsumerArgs::default() }
     }
 
-    fn record(&mut self, trial: Trial, step: &Step, report: Report) {
+    fn record(&mut self, trial: Trial, step: &SearchStep, report: Report) {
         self.search.record(trial, step.miss.is_none());
         match step.miss.clone().zip(step.bottleneck) {
             Some((miss, bottleneck)) => {
@@ -236,9 +238,10 @@ impl Capacity<'_> {
 
     /// Waits for at most `--patience`, and returns whether the server answers again.
     fn await_recovery(&mut self) -> bool {
-        let Common { target, kind, source, patience, .. } = self.common;
-        let (began, target) = (Instant::now(), Target::list(target, *kind, source));
-        let answers = |server: &Target| server.preflight().map_or_else(|failure| is_local(&failure), |()| true);
+        let CommonArgs { target, kind, source, patience, .. } = self.common;
+        let (began, target) = (Instant::now(), Target::parse_list(target, *kind, source));
+        let answers =
+            |server: &Target| server.preflight().map_or_else(|failure| is_generator_failure(&failure), |()| true);
         while !self.is_server_gone {
             std::thread::sleep(RECOVERY);
             if target.as_ref().is_ok_and(|target| target.servers().all(answers)) {
@@ -250,38 +253,40 @@ impl Capacity<'_> {
     }
 
     /// Returns the report of the best run, with the results of the search.
-    fn report(mut self, ending: Ending) -> Report {
+    fn into_report(mut self, ending: SearchOutcome) -> Report {
         // After a failed confirmation, the short run at that load counts for nothing.
         let failed = self.limit.as_ref().map_or(u32::MAX, |(load, ..)| *load);
         let best = self.best.take().filter(|(trial, _)| trial.load < failed);
         let (best, mut report) = best.map_or((None, Report::new("")), |(trial, report)| (Some(trial), report));
         report.bottleneck =
-            self.limit.take().map(|(load, part, why)| (part, format!("at {}, {why}", self.amount(load))));
+            self.limit.take().map(|(load, part, why)| (part, format!("at {}, {why}", self.format_load(load))));
         let passed = self.steps.steps.iter().filter(|step| step.miss.is_none() && step.load < failed);
         let unconfirmed = match passed.map(|step| step.load).max() {
-            Some(load) => format!("the highest load that passed was {}", self.amount(load)),
+            Some(load) => format!("the highest load that passed was {}", self.format_load(load)),
             None => "no load has passed".into(),
         };
         match (ending, best.filter(|trial| trial.confirms)) {
-            (Ending::Corrupt(load, corrupt), _) => {
+            (SearchOutcome::Corrupt(load, corrupt), _) => {
                 report = *corrupt;
                 report.notes.extend(report.incomplete.take());
-                report.notes.push(format!("the search ended at {}; {unconfirmed}", self.amount(load)));
+                report.notes.push(format!("the search ended at {}; {unconfirmed}", self.format_load(load)));
             }
-            (Ending::ServerGone(load), _) => {
+            (SearchOutcome::ServerGone(load), _) => {
                 report.incomplete =
-                    Some(format!("the server stopped answering at {}; {unconfirmed}", self.amount(load)));
+                    Some(format!("the server stopped answering at {}; {unconfirmed}", self.format_load(load)));
             }
-            (Ending::Interrupted, _) if self.common.is_signalled() => {
+            (SearchOutcome::Interrupted, _) if self.common.is_signalled() => {
                 report.incomplete = Some(format!("interrupted; {unconfirmed}"));
             }
-            (_, Some(trial)) => self.conclude(trial.load, &mut report),
-            (Ending::Interrupted, None) => {
+            (_, Some(trial)) => self.add_confirmed_load(trial.load, &mut report),
+            (SearchOutcome::Interrupted, None) => {
                 report.incomplete = Some(format!("--time-limit was reached before a confirmation; {unconfirmed}"));
             }
-            (Ending::Finished, None) => {
-                report
-                    .miss(format!("no load stayed within a p99 of {} without losing events", duration(self.steps.p99)));
+            (SearchOutcome::Finished, None) => {
+                report.mark_too_slow(format!(
+                    "no load stayed within a p99 of {} without losing events",
+                    format_duration(self.steps.p99)
+                ));
             }
         }
         report.scenario = "capacity";
@@ -290,35 +295,35 @@ impl Capacity<'_> {
     }
 
     /// Adds the confirmed load to its report.
-    fn conclude(&self, load: u32, report: &mut Report) {
+    fn add_confirmed_load(&self, load: u32, report: &mut Report) {
         let bound = match report.bottleneck {
             Some((Bottleneck::Generator, _)) => "; aep-load was the limit, so the server may carry more",
             _ if !self.search.is_precise() => "; --time-limit ended the search early, so the server may carry more",
             _ => "",
         };
         let figure = if self.load.pace.rate.is_some() { "capacity_consumers" } else { "capacity_events_per_s" };
-        report.headline_figure(figure, load.into());
-        let (amount, p99) = (self.amount(load), duration(self.steps.p99));
+        report.add_headline_figure(figure, load.into());
+        let (amount, p99) = (self.format_load(load), format_duration(self.steps.p99));
         report.conclusion = Some(format!("the capacity is {amount} within a p99 of {p99}{bound}"));
     }
 
-    fn amount(&self, load: u32) -> String {
+    fn format_load(&self, load: u32) -> String {
         let unit = if load == 1 && self.load.pace.rate.is_some() { "consumer" } else { self.steps.unit };
-        format!("{} {unit}", shown(load.into()))
+        format!("{} {unit}", format_number(load.into()))
     }
 }
 
 /// Returns the report of a run that measured nothing.
-fn failed_run(failure: &Failure) -> Report {
+fn failure_report(failure: &Failure) -> Report {
     let mut report = Report::new("fanout");
     report.incomplete = Some(failure.to_string());
     report.bottleneck =
-        is_local(failure).then(|| (Bottleneck::Generator, "aep-load could not produce this load".into()));
+        is_generator_failure(failure).then(|| (Bottleneck::Generator, "aep-load could not produce this load".into()));
     report
 }
 
 /// Returns whether a failure comes from the limits of the generator or its machine.
-fn is_local(failure: &Failure) -> bool {
+fn is_generator_failure(failure: &Failure) -> bool {
     matches!(failure, Failure::Usage(_) | Failure::Local(..))
         || matches!(failure, Failure::Unreachable(_, error) if is_out_of_ports(error))
 }

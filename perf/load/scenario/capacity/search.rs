@@ -34,7 +34,7 @@ impl Search {
     }
 
     /// Returns the next run, or `None` at the end. With `hurry`, it settles for the best load so far if there is one.
-    pub(super) fn next(&self, hurry: bool) -> Option<Trial> {
+    pub(super) fn next_trial(&self, hurry: bool) -> Option<Trial> {
         let confirms = self.failed_confirmations > 0;
         let load = match (self.passed, self.failed) {
             (None, None) => self.start,
@@ -84,9 +84,9 @@ mod tests {
 
     /// Searches a server that carries `short` in a short run and `long` in a longer one. Returns the confirmed load and
     /// the number of runs.
-    fn search(start: u32, max: u32, short: u32, long: u32) -> (Option<u32>, usize) {
+    fn simulate_search(start: u32, max: u32, short: u32, long: u32) -> (Option<u32>, usize) {
         let (mut search, mut confirmed, mut runs) = (Search::new(start, max), None, 0);
-        while let Some(trial) = search.next(false) {
+        while let Some(trial) = search.next_trial(false) {
             assert!((1..=max).contains(&trial.load) && runs < 100, "{trial:?} in run {runs}");
             let has_passed = trial.load <= if trial.confirms { long } else { short };
             confirmed = confirmed.max((has_passed && trial.confirms).then_some(trial.load));
@@ -98,13 +98,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_result_is_just_below_the_capacity_even_if_short_runs_carry_more(
+        fn the_result_is_just_below_the_capacity_even_if_short_runs_sustain_more(
             start in 1_u32..100_000,
             exponent in 0.0..6.0_f64,
             excess in 1.0..4.0_f64,
         ) {
             let capacity = 10_f64.powf(exponent) as u32;
-            let (found, runs) = search(start, 10_000_000, (f64::from(capacity) * excess) as u32, capacity);
+            let (found, runs) = simulate_search(start, 10_000_000, (f64::from(capacity) * excess) as u32, capacity);
             let found = found.unwrap();
             prop_assert!(found <= capacity && f64::from(found) >= 0.95 * f64::from(capacity), "{found} for {capacity}");
             prop_assert!(runs <= 35);
@@ -112,18 +112,18 @@ mod tests {
     }
 
     #[test]
-    fn the_search_ends_at_both_bounds() {
-        assert_eq!(search(10, 100, u32::MAX, u32::MAX).0, Some(100));
-        assert_eq!(search(10, 100, 0, 0).0, None);
-        assert_eq!(search(10, 100, 50, 0).0, None);
+    fn the_search_stops_at_the_lowest_and_the_highest_load() {
+        assert_eq!(simulate_search(10, 100, u32::MAX, u32::MAX).0, Some(100));
+        assert_eq!(simulate_search(10, 100, 0, 0).0, None);
+        assert_eq!(simulate_search(10, 100, 50, 0).0, None);
     }
 
     #[test]
-    fn a_search_in_a_hurry_confirms_what_it_has() {
+    fn a_search_that_is_short_of_time_confirms_its_best_load() {
         let mut search = Search::new(10, 1000);
-        assert_eq!(search.next(true), Some(Trial { load: 10, confirms: false }));
+        assert_eq!(search.next_trial(true), Some(Trial { load: 10, confirms: false }));
         search.record(Trial { load: 10, confirms: false }, true);
-        assert_eq!(search.next(true), Some(Trial { load: 10, confirms: true }));
+        assert_eq!(search.next_trial(true), Some(Trial { load: 10, confirms: true }));
         assert!(!search.is_precise());
     }
 }

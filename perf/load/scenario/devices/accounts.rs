@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::super::in_parallel;
-use crate::load::arguments::{Common, DeviceArgs, Kind};
+use super::super::for_each_in_parallel;
+use crate::load::arguments::{CommonArgs, DeviceArgs, ServerKind};
 use crate::load::failure::Failure;
 use crate::load::target::Target;
 
@@ -25,23 +25,23 @@ pub(super) struct Account {
 }
 
 /// Creates the accounts and their devices. For `aep-forward`, only generates the ids.
-pub(super) fn make(common: &Common, arguments: &DeviceArgs, run: u32) -> Result<Vec<Account>, Failure> {
-    let is_relay = common.kind == Kind::Aep;
+pub(super) fn create_accounts(common: &CommonArgs, arguments: &DeviceArgs, run: u32) -> Result<Vec<Account>, Failure> {
+    let is_relay = common.kind == ServerKind::Aep;
     let each = u64::from(arguments.desktops + arguments.phones);
     let account = |number: u32| {
         let first = u64::from(number) * each;
         let mut target = Target::new(&common.target, common.kind, &common.source, first as usize)?;
         if is_relay {
             let name = format!("load-{run:08x}-{number}");
-            command(arguments, &["account", "add", &name])?;
-            target = target.with_token(command(arguments, &["token", "issue", &name])?);
+            run_relay_cli(arguments, &["account", "add", &name])?;
+            target = target.with_token(run_relay_cli(arguments, &["token", "issue", &name])?);
         }
         let devices = (first..first + each).map(|device| format!("{run:08x}-0000-4000-8000-{device:012x}")).collect();
         Ok(Account { target, devices })
     };
     let accounts: Vec<Account> = (0..arguments.accounts).map(account).collect::<Result<_, Failure>>()?;
     if is_relay {
-        in_parallel(&accounts, |account| {
+        for_each_in_parallel(&accounts, |account| {
             account.devices.iter().zip(0..).try_for_each(|(id, index)| {
                 let kind = if index < arguments.desktops { "desktop" } else { "mobile" };
                 account.target.add_device(id, kind)
@@ -52,7 +52,7 @@ pub(super) fn make(common: &Common, arguments: &DeviceArgs, run: u32) -> Result<
 }
 
 /// Runs an `aep-relay` command and returns its last line of output.
-fn command(arguments: &DeviceArgs, words: &[&str]) -> Result<String, Failure> {
+fn run_relay_cli(arguments: &DeviceArgs, words: &[&str]) -> Result<String, Failure> {
     let beside = || std::env::current_exe().unwrap_or_default().with_file_name("aep-relay");
     let relay: PathBuf = arguments.relay.clone().unwrap_or_else(beside);
     let mut command = Command::new(&relay);
@@ -71,7 +71,7 @@ fn command(arguments: &DeviceArgs, words: &[&str]) -> Result<String, Failure> {
 
 /// Waits up to `patience` for each account to list exactly its devices, all connected. Returns the number of accounts
 /// that do not.
-pub(super) fn wrong(accounts: &[Account], patience: Duration) -> Result<u64, Failure> {
+pub(super) fn count_wrong_device_lists(accounts: &[Account], patience: Duration) -> Result<u64, Failure> {
     let until = Instant::now() + patience;
     let mut wrong = 0;
     for account in accounts {
@@ -87,7 +87,7 @@ pub(super) fn wrong(accounts: &[Account], patience: Duration) -> Result<u64, Fai
 }
 
 fn lists_all_devices_as_connected(account: &Account) -> Result<bool, Failure> {
-    let listed: Value = serde_json::from_str(&account.target.devices()?).unwrap_or_default();
+    let listed: Value = serde_json::from_str(&account.target.fetch_device_list()?).unwrap_or_default();
     let listed = listed["devices"].as_array().map(Vec::as_slice).unwrap_or_default();
     let connected = listed.iter().filter(|device| device["status"] == "connected");
     let connected: BTreeSet<&str> = connected.filter_map(|device| device["id"].as_str()).collect();

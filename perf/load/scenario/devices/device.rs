@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 
 use super::template::MessageId;
-use crate::load::check::Tally;
-use crate::load::consumers::Link;
+use crate::load::consumers::BufferedConnection;
+use crate::load::delivery_check::DeliveryCounts;
 use crate::load::latencies::{self, Latencies};
-use crate::load::span::nanoseconds;
+use crate::load::phase_stats::nanosecond_histogram;
 
 /// The number of latest updates whose send times each desktop remembers.
 const UPDATES_REMEMBERED: usize = 64;
@@ -19,7 +19,7 @@ pub(super) struct Device {
     pub(super) account: usize,
     /// For a phone, the index of its desktop.
     pub(super) desktop: Option<usize>,
-    pub(super) link: Option<Link>,
+    pub(super) link: Option<BufferedConnection>,
     /// When its connection was started.
     pub(super) began: Instant,
     /// When it registered, if it is registered.
@@ -89,12 +89,12 @@ impl Device {
     }
 
     /// Returns the id for the device's next message.
-    pub(super) fn next_number(&mut self, device: usize) -> MessageId {
+    pub(super) fn next_message_id(&mut self, device: usize) -> MessageId {
         self.count += 1;
         MessageId { device, count: self.count }
     }
 
-    pub(super) fn remember_update(&mut self, number: MessageId, at: Instant) {
+    pub(super) fn record_update(&mut self, number: MessageId, at: Instant) {
         self.updates.push_back((number.count, at));
         if self.updates.len() > UPDATES_REMEMBERED {
             self.updates.pop_front();
@@ -102,7 +102,7 @@ impl Device {
     }
 
     /// Returns how long ago the first update after number `count` was sent, or zero.
-    pub(super) fn outdated(&self, count: u64, now: Instant) -> Duration {
+    pub(super) fn staleness(&self, count: u64, now: Instant) -> Duration {
         let newer = self.updates.iter().find(|(newer, _)| *newer > count);
         newer.map_or(Duration::ZERO, |(_, sent)| now - *sent)
     }
@@ -114,7 +114,7 @@ pub(super) struct DeviceStats {
     /// Calls, updates, events and flood frames sent.
     pub(super) sent: u64,
     /// Replies, updates and events received.
-    pub(super) tally: Tally,
+    pub(super) tally: DeliveryCounts,
     /// Calls refused because the desktop was disconnected or the rate limit was exceeded.
     pub(super) refused: u64,
     pub(super) drops: u64,
@@ -139,17 +139,17 @@ impl DeviceStats {
     pub(super) fn new() -> Self {
         Self {
             sent: 0,
-            tally: Tally::default(),
+            tally: DeliveryCounts::default(),
             refused: 0,
             drops: 0,
             latency: Latencies::new(),
             began: Instant::now(),
             round_trip: None,
             not_sent: 0,
-            send_delay: nanoseconds(),
-            registering: nanoseconds(),
-            lateness: nanoseconds(),
-            outdated: nanoseconds(),
+            send_delay: nanosecond_histogram(),
+            registering: nanosecond_histogram(),
+            lateness: nanosecond_histogram(),
+            outdated: nanosecond_histogram(),
         }
     }
 

@@ -10,11 +10,11 @@ use mio::{Events, Poll, Token};
 use super::accounts::Account;
 use super::device::{CallState, Device, DeviceStats, record};
 use super::template::{MessageId, MessageTemplate};
-use crate::load::arguments::{Common, DeviceArgs, Frequency, Kind};
-use crate::load::consumers::{Link, LinkStatus};
+use crate::load::arguments::{CommonArgs, DeviceArgs, Frequency, ServerKind};
+use crate::load::consumers::{BufferedConnection, ConnectionStatus};
 use crate::load::failure::Failure;
+use crate::load::phase_stats::{SLICE, TimelineSampler};
 use crate::load::schedule::OVERDUE_GRACE;
-use crate::load::span::{SLICE, Timeline};
 
 /// Maximum connections that are not yet registered, to stay below any server's accept backlog.
 const OPENING_MAX: usize = 64;
@@ -90,8 +90,8 @@ pub(super) struct Broadcast {
 
 /// All simulated devices.
 #[derive(Debug)]
-pub(super) struct Fleet<'a> {
-    common: &'a Common,
+pub(super) struct DeviceFleet<'a> {
+    common: &'a CommonArgs,
     pub(super) arguments: &'a DeviceArgs,
     accounts: &'a [Account],
     poll: Poll,
@@ -106,7 +106,7 @@ pub(super) struct Fleet<'a> {
     /// When the working phase ended.
     ended: Option<Instant>,
     /// Samples the rates while a phase is measured.
-    pub(super) timeline: Option<Timeline<'a>>,
+    pub(super) timeline: Option<TimelineSampler<'a>>,
     pub(super) templates: MessageTemplates,
     buffer: Vec<u8>,
     pub(super) seen: DeviceStats,
@@ -114,9 +114,13 @@ pub(super) struct Fleet<'a> {
     pub(super) failure: Option<Failure>,
 }
 
-impl<'a> Fleet<'a> {
+impl<'a> DeviceFleet<'a> {
     /// Creates the devices without connecting them.
-    pub(super) fn new(common: &'a Common, arguments: &'a DeviceArgs, accounts: &'a [Account]) -> Result<Self, Failure> {
+    pub(super) fn new(
+        common: &'a CommonArgs,
+        arguments: &'a DeviceArgs,
+        accounts: &'a [Account],
+    ) -> Result<Self, Failure> {
         let (desktops, each) = (arguments.desktops as usize, (arguments.desktops + arguments.phones) as usize);
         let device = |index: usize| {
             let (account, within) = (index / each, index % each);
@@ -148,7 +152,7 @@ impl<'a> Fleet<'a> {
     }
 
     pub(super) fn is_relay(&self) -> bool {
-        self.common.kind == Kind::Aep
+        self.common.kind == ServerKind::Aep
     }
 
     // Scheduling
@@ -172,7 +176,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Schedules every device's first action, staggering periodic ones.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn schedule_first_actions(&mut self) {
         self.is_working = true;
         let now = Instant::now();
         let (arguments, all) = (self.arguments, self.devices.len() as f64);
@@ -199,7 +203,7 @@ impl<'a> Fleet<'a> {
 
     /// Runs the event loop for `time`.
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Failure> {
-        self.common.progress.next(time);
+        self.common.progress.start_next_phase(time);
         self.run_until(Instant::now() + time, |_| false)
     }
 
@@ -210,32 +214,34 @@ impl<'a> Fleet<'a> {
         self.ended = Some(end);
         let until = end + self.common.patience;
         let has_overdue = |fleet: &Self| fleet.scheduled.peek().is_some_and(|Reverse((at, _))| *at < end);
-        self.run_until(until, |fleet| fleet.registered == all && !has_overdue(fleet) && fleet.outstanding() == 0)?;
+        self.run_until(until, |fleet| {
+            fleet.registered == all && !has_overdue(fleet) && fleet.outstanding_messages() == 0
+        })?;
         if self.arguments.updates > 0.0 {
             // Send a final update, which every phone must receive even if it missed earlier ones.
             self.run_for(2 * super::PAUSE)?;
-            (0..all).for_each(|index| self.update(index, Instant::now()));
-            self.run_until(until, |fleet| fleet.phones_behind() == 0)?;
-            self.seen.tally.lost += self.phones_behind();
+            (0..all).for_each(|index| self.send_update(index, Instant::now()));
+            self.run_until(until, |fleet| fleet.outdated_phone_count() == 0)?;
+            self.seen.tally.lost += self.outdated_phone_count();
         }
-        self.seen.tally.lost += self.outstanding();
+        self.seen.tally.lost += self.outstanding_messages();
         Ok(())
     }
 
     /// Returns the number of unanswered calls plus outstanding deliveries of broadcasts.
-    fn outstanding(&self) -> u64 {
+    fn outstanding_messages(&self) -> u64 {
         let calls = self.devices.iter().filter(|device| device.is_calling()).count();
         (calls + self.broadcasts.iter().flatten().map(|broadcast| broadcast.awaited).sum::<usize>()) as u64
     }
 
     /// Returns the fewest updates that any phone received.
-    pub(super) fn slowest(&self) -> u64 {
+    pub(super) fn fewest_updates_received(&self) -> u64 {
         let phones = self.devices.iter().filter(|device| device.is_phone());
         phones.map(|phone| phone.updates_seen).min().unwrap_or_default()
     }
 
     /// Returns the number of phones without the newest update.
-    fn phones_behind(&self) -> u64 {
+    fn outdated_phone_count(&self) -> u64 {
         let is_behind = |phone: &&Device| {
             let newest = phone.desktop.and_then(|desktop| self.devices[desktop].updates.back());
             newest.is_some_and(|(newest, _)| phone.last_update.is_none_or(|(last_update, _)| last_update < *newest))
@@ -253,7 +259,7 @@ impl<'a> Fleet<'a> {
                 break;
             }
             self.show_progress((now - began).as_secs_f64() / (until - began).as_secs_f64());
-            self.open_more()?;
+            self.open_more_connections()?;
             while let Some(Reverse((at, task))) = self.scheduled.peek().copied().filter(|Reverse((at, _))| *at <= now) {
                 self.scheduled.pop();
                 self.run_task(at, task);
@@ -331,18 +337,18 @@ impl<'a> Fleet<'a> {
 
     fn run_task(&mut self, at: Instant, task: Task) {
         match task {
-            Task::Call(phone) => self.call(phone, at),
+            Task::Call(phone) => self.send_call(phone, at),
             Task::Subscribe(phone, registered_at) if self.devices[phone].registered_at == Some(registered_at) => {
                 self.send(phone, |_, out| crate::load::decode::websocket::push_text(out, INTEREST));
                 self.schedule(at + RENEWAL, task);
             }
             Task::Update(desktop) if self.is_working => {
-                self.update(desktop, at);
+                self.send_update(desktop, at);
                 self.schedule(at + Duration::from_secs_f64(1.0 / self.arguments.updates), task);
             }
             Task::Broadcast(account) => self.broadcast(account, at),
             Task::Drop if self.is_working => {
-                self.drop_one();
+                self.disconnect_one_device();
                 self.schedule(at + Duration::from_secs_f64(1.0 / self.arguments.drops), task);
             }
             Task::Flood(phone) if self.is_working => self.flood(phone),
@@ -360,32 +366,32 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    fn call(&mut self, phone: usize, at: Instant) {
+    fn send_call(&mut self, phone: usize, at: Instant) {
         let device = &self.devices[phone];
         let is_due = device.calling == CallState::Due(at) && device.registered_at.is_some();
         if !is_due || !self.may_send(at, self.call_period()) {
             return;
         }
         let device = &mut self.devices[phone];
-        let (number, sent) = (device.next_number(phone), Instant::now());
+        let (number, sent) = (device.next_message_id(phone), Instant::now());
         device.calling = CallState::Open { number, due: at, sent };
         self.seen.sent += 1;
         if self.arguments.calls != Frequency::Always {
             record(&mut self.seen.send_delay, sent - at.max(device.scheduled_at));
         }
-        self.send(phone, |templates, out| templates.call.push(out, number, b""));
+        self.send(phone, |templates, out| templates.call.push_frame(out, number, b""));
     }
 
-    fn update(&mut self, desktop: usize, due: Instant) {
+    fn send_update(&mut self, desktop: usize, due: Instant) {
         let (device, now) = (&mut self.devices[desktop], Instant::now());
         let Some(authorization) = device.authorization.clone().filter(|_| device.registered_at.is_some()) else {
             return;
         };
-        let number = device.next_number(desktop);
-        device.remember_update(number, now);
+        let number = device.next_message_id(desktop);
+        device.record_update(number, now);
         self.seen.sent += 1;
         record(&mut self.seen.send_delay, now - due);
-        self.send(desktop, |templates, out| templates.update.push(out, number, &authorization));
+        self.send(desktop, |templates, out| templates.update.push_frame(out, number, &authorization));
     }
 
     fn broadcast(&mut self, account: usize, at: Instant) {
@@ -398,10 +404,10 @@ impl<'a> Fleet<'a> {
         if !self.may_send(at, self.broadcast_period()) {
             return;
         }
-        let number = self.devices[desktop].next_number(desktop);
+        let number = self.devices[desktop].next_message_id(desktop);
         self.broadcasts[account] = Some(Broadcast { number, at, awaited: each - 1 });
         self.seen.sent += 1;
-        self.send(desktop, |templates, out| templates.event.push(out, number, b""));
+        self.send(desktop, |templates, out| templates.event.push_frame(out, number, b""));
     }
 
     /// Sends flood frames until the socket is full or the `FLOOD` budget is spent.
@@ -413,7 +419,7 @@ impl<'a> Fleet<'a> {
             }
             self.seen.sent += frames;
             self.send(phone, |templates, out| {
-                (0..frames).for_each(|count| templates.flood.push(out, MessageId { device: phone, count }, b""));
+                (0..frames).for_each(|count| templates.flood.push_frame(out, MessageId { device: phone, count }, b""));
             });
         }
         self.schedule(Instant::now(), Task::Flood(phone));
@@ -421,7 +427,7 @@ impl<'a> Fleet<'a> {
 
     // Connections
 
-    fn open_more(&mut self) -> Result<(), Failure> {
+    fn open_more_connections(&mut self) -> Result<(), Failure> {
         let connected = self.devices.len() - self.waiting.len();
         for _ in (connected - self.registered)..OPENING_MAX {
             let Some(index) = self.waiting.pop_front() else { break };
@@ -446,15 +452,15 @@ impl<'a> Fleet<'a> {
         }
         first.push('}');
         let target = &self.accounts[device.account].target;
-        let begun = target.device(if device.is_phone() { "mobile" } else { "desktop" }, first);
-        let link = Link::begin(target, begun, false, self.poll.registry(), Token(index));
+        let begun = target.device_handshake(if device.is_phone() { "mobile" } else { "desktop" }, first);
+        let link = BufferedConnection::connect(target, begun, false, self.poll.registry(), Token(index));
         let device = &mut self.devices[index];
         device.began = Instant::now();
         device.link = Some(link.map_err(|error| target.connection_failure(error))?);
         Ok(())
     }
 
-    fn drop_one(&mut self) {
+    fn disconnect_one_device(&mut self) {
         self.seen.drops += 1;
         // A prime stride spreads the drops over all devices.
         let index = (self.seen.drops as usize).wrapping_mul(7919) % self.devices.len();
@@ -477,7 +483,7 @@ impl<'a> Fleet<'a> {
         self.buffer = buffer;
         link.out.append(&mut replies);
         let why = match (status, link.flush()) {
-            (Ok(LinkStatus::Open), Ok(())) => {
+            (Ok(ConnectionStatus::Open), Ok(())) => {
                 let device = &mut self.devices[index];
                 if device.registered_at.is_some() {
                     link.mark_open();
@@ -488,8 +494,8 @@ impl<'a> Fleet<'a> {
                 }
                 return;
             }
-            (Ok(LinkStatus::Ended(why) | LinkStatus::Broken(why)), _) => why,
-            (Ok(LinkStatus::Failed(failure)), _) => failure.to_string(),
+            (Ok(ConnectionStatus::Ended(why) | ConnectionStatus::Broken(why)), _) => why,
+            (Ok(ConnectionStatus::Failed(failure)), _) => failure.to_string(),
             (Err(error), _) | (_, Err(error)) => error.to_string(),
         };
         self.record_problem(format!("the server ended a device's connection: {why}"));

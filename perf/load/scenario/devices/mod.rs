@@ -9,81 +9,81 @@ mod template;
 
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::load::arguments::{Common, DeviceArgs, Frequency, Kind};
+use crate::load::arguments::{CommonArgs, DeviceArgs, Frequency, ServerKind};
 use crate::load::failure::Failure;
-use crate::load::network::Congestion;
-use crate::load::process;
+use crate::load::harness::cpu_count;
+use crate::load::network_probe::Congestion;
+use crate::load::phase_stats::{PhaseStats, TimelineSampler};
+use crate::load::process_stats;
 use crate::load::report::Report;
-use crate::load::rig::processors;
-use crate::load::schedule::{Schedule, p99};
-use crate::load::shared::new_run_id;
-use crate::load::span::{Span, Timeline};
+use crate::load::run_state::new_run_id;
+use crate::load::schedule::{ScheduleStats, p99};
 
-use fleet::Fleet;
+use fleet::DeviceFleet;
 
 /// The relay's pause between two updates to a phone.
 const PAUSE: Duration = Duration::from_millis(250);
 
-pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Failure> {
-    arguments.check(common.kind)?;
-    if let Some(pid) = process::first_absent(&common.pid) {
+pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report, Failure> {
+    arguments.validate(common.kind)?;
+    if let Some(pid) = process_stats::first_missing_pid(&common.pid) {
         return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
     }
-    let accounts = accounts::make(common, arguments, new_run_id()?)?;
+    let accounts = accounts::create_accounts(common, arguments, new_run_id()?)?;
     let mut report = Report::new("devices");
-    let memory = || (!common.pid.is_empty()).then(|| process::memory(&common.pid));
+    let memory = || (!common.pid.is_empty()).then(|| process_stats::memory_bytes(&common.pid));
     let before = memory();
-    let mut fleet = Fleet::new(common, arguments, &accounts)?;
-    let registering = measured(common, &mut fleet, Fleet::register)?;
-    report.figure("registered", fleet.registered as f64);
-    report.figure("registered_per_s", fleet.registered as f64 / registering.seconds);
-    report.percentiles("registering", &fleet.seen.registering);
-    fleet.begin();
+    let mut fleet = DeviceFleet::new(common, arguments, &accounts)?;
+    let registering = measure_phase(common, &mut fleet, DeviceFleet::register)?;
+    report.add_figure("registered", fleet.registered as f64);
+    report.add_figure("registered_per_s", fleet.registered as f64 / registering.seconds);
+    report.add_percentiles("registering", &fleet.seen.registering);
+    fleet.schedule_first_actions();
     fleet.run_for(arguments.warmup)?;
     // Errors during the warm-up still count.
     let early = std::mem::replace(&mut fleet.seen, device::DeviceStats::new()).tally;
     fleet.devices.iter_mut().for_each(|device| device.updates_seen = 0);
-    let mut span = measured(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
-    report.memory(before, memory(), arguments.connections());
-    let slowest = fleet.slowest() as f64 / span.seconds;
+    let mut span = measure_phase(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
+    report.add_memory_per_connection(before, memory(), arguments.connection_count());
+    let slowest = fleet.fewest_updates_received() as f64 / span.seconds;
     fleet.finish()?;
-    span.schedule = schedule(&fleet, span.runnable);
+    span.schedule = schedule_stats(&fleet, span.runnable);
     let mut wrong = 0;
     if fleet.is_interrupted() {
         report.incomplete = Some("interrupted".into());
-    } else if common.kind == Kind::Aep {
-        wrong = accounts::wrong(&accounts, common.patience)?;
-        report.figure("accounts_wrong", wrong as f64);
+    } else if common.kind == ServerKind::Aep {
+        wrong = accounts::count_wrong_device_lists(&accounts, common.patience)?;
+        report.add_figure("accounts_wrong", wrong as f64);
     }
     report.notes.append(&mut fleet.problems);
     let mut seen = fleet.seen;
     seen.tally.damaged += early.damaged + wrong;
     seen.tally.duplicated += early.duplicated;
     seen.tally.out_of_order += early.out_of_order;
-    report.tally(&seen.tally, seen.tally.delivered + seen.tally.lost);
+    report.add_delivery_counts(&seen.tally, seen.tally.delivered + seen.tally.lost);
     if arguments.drops > 0.0 {
-        report.figure("connections_dropped", seen.drops as f64);
-        report.figure("calls_refused", seen.refused as f64);
+        report.add_figure("connections_dropped", seen.drops as f64);
+        report.add_figure("calls_refused", seen.refused as f64);
     }
-    report.span(span);
+    report.add_phase_stats(span);
     if arguments.updates > 0.0 {
-        report.figure("slowest_phone_updates_per_s", slowest);
-        report.percentiles("lateness", &seen.lateness);
-        report.percentiles("outdated", &seen.outdated);
+        report.add_figure("slowest_phone_updates_per_s", slowest);
+        report.add_percentiles("lateness", &seen.lateness);
+        report.add_percentiles("outdated", &seen.outdated);
     }
-    report.latency(&seen.latency, &seen.send_delay);
+    report.add_latency(&seen.latency, &seen.send_delay);
     Ok(report)
 }
 
 /// Returns how well the run kept to its schedule, if calls or events had a rate.
-fn schedule(fleet: &Fleet<'_>, runnable: f64) -> Option<Schedule> {
+fn schedule_stats(fleet: &DeviceFleet<'_>, runnable: f64) -> Option<ScheduleStats> {
     let has_rate =
         [fleet.arguments.calls, fleet.arguments.events].iter().any(|it| matches!(it, Frequency::PerSecond(_)));
     let period = fleet.call_period();
     let is_outrun = fleet.seen.round_trip.is_some_and(|round_trip| !period.is_zero() && round_trip > period);
     let too_few =
         "each phone waits for its reply, so too few phones make this many calls; raise --phones or --accounts";
-    has_rate.then(|| Schedule {
+    has_rate.then(|| ScheduleStats {
         generator_limit: is_outrun.then(|| (Duration::MAX, too_few.into())),
         reconnects: 0,
         read_pass: None,
@@ -99,20 +99,22 @@ fn schedule(fleet: &Fleet<'_>, runnable: f64) -> Option<Schedule> {
 }
 
 /// Runs `act` and measures its traffic and CPU use.
-fn measured<'a>(
-    common: &'a Common,
-    fleet: &mut Fleet<'a>,
-    act: impl FnOnce(&mut Fleet<'a>) -> Result<(), Failure>,
-) -> Result<Span, Failure> {
-    let cpu = || ((!common.pid.is_empty()).then(|| process::cpu(&common.pid)), process::this_thread());
+fn measure_phase<'a>(
+    common: &'a CommonArgs,
+    fleet: &mut DeviceFleet<'a>,
+    act: impl FnOnce(&mut DeviceFleet<'a>) -> Result<(), Failure>,
+) -> Result<PhaseStats, Failure> {
+    let cpu = || {
+        ((!common.pid.is_empty()).then(|| process_stats::cpu_time(&common.pid)), process_stats::current_thread_time())
+    };
     let (began, (server, own)) = (Instant::now(), cpu());
     let (sent, delivered) = (fleet.seen.sent, fleet.seen.tally.delivered);
-    fleet.timeline = Some(Timeline::new(&common.pid, began, sent, delivered, server.unwrap_or_default()));
+    fleet.timeline = Some(TimelineSampler::new(&common.pid, began, sent, delivered, server.unwrap_or_default()));
     act(fleet)?;
     let (seconds, (server_now, own_now)) = (began.elapsed().as_secs_f64(), cpu());
     let own = own_now.since(own);
     let busy = own.running.as_secs_f64() / seconds;
-    Ok(Span {
+    Ok(PhaseStats {
         began: SystemTime::now().checked_sub(began.elapsed()),
         runnable: (own.running + own.waiting).as_secs_f64() / seconds,
         timeline: fleet.timeline.take().map(|timeline| timeline.slices).unwrap_or_default(),
@@ -121,7 +123,7 @@ fn measured<'a>(
         delivered: fleet.seen.tally.delivered - delivered,
         server_cpu: server_now.zip(server).map(|(now, before)| now.saturating_sub(before)),
         busiest_thread: busy,
-        generator: busy / processors() as f64,
-        ..Span::default()
+        generator: busy / cpu_count() as f64,
+        ..PhaseStats::default()
     })
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::device::{CallState, record};
-use super::fleet::{Fleet, Task};
+use super::fleet::{DeviceFleet, Task};
 use super::template::MessageId;
 use crate::load::arguments::Frequency;
 use crate::load::decode::ServerMessage;
@@ -15,11 +15,11 @@ const PROBLEMS_MAX: usize = 5;
 /// The delay before retrying a refused call.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The error codes for a desktop that is offline, reconnecting or was disconnected during the call.
-const DESKTOP_AWAY: [i64; 2] = [-32010, -32011];
+const DESKTOP_UNAVAILABLE_CODES: [i64; 2] = [-32010, -32011];
 /// The error code for exceeding the rate limit.
 const RATE_LIMITED: i64 = -32028;
 
-impl Fleet<'_> {
+impl DeviceFleet<'_> {
     pub(super) fn record_problem(&mut self, what: String) {
         if self.problems.len() < PROBLEMS_MAX && !self.problems.contains(&what) {
             self.problems.push(what);
@@ -44,16 +44,16 @@ impl Fleet<'_> {
 
     /// Handles a text message. Returns `None` if it is invalid.
     fn on_text(&mut self, index: usize, text: &[u8], replies: &mut Vec<u8>) -> Option<()> {
-        if let Some((number, route)) = self.templates.call.read(text) {
+        if let Some((number, route)) = self.templates.call.match_message(text) {
             return self.on_call(index, number, route, replies);
         }
-        if let Some((number, b"")) = self.templates.reply.read(text) {
+        if let Some((number, b"")) = self.templates.reply.match_message(text) {
             return self.on_reply(index, number);
         }
-        if let Some((number, b"")) = self.templates.update.read(text) {
+        if let Some((number, b"")) = self.templates.update.match_message(text) {
             return self.on_update(index, number);
         }
-        if let Some((number, b"")) = self.templates.event.read(text) {
+        if let Some((number, b"")) = self.templates.event.match_message(text) {
             return self.on_event(index, number);
         }
         self.on_frame(index, &serde_json::from_slice(text).ok()?)
@@ -67,7 +67,7 @@ impl Fleet<'_> {
         phone.last_call = number.count;
         let route = if self.is_relay() { [route.strip_prefix(b",\"route\":")?, b","].concat() } else { Vec::new() };
         let route = if route.is_empty() { route } else { [b"\"route\":", &route[..]].concat() };
-        self.templates.reply.push(replies, number, &route);
+        self.templates.reply.push_frame(replies, number, &route);
         Some(())
     }
 
@@ -98,7 +98,7 @@ impl Fleet<'_> {
             Some((last, _)) if last > number.count => self.seen.tally.out_of_order += 1,
             Some((_, at)) if self.is_working => {
                 record(&mut self.seen.lateness, (now - at).saturating_sub(super::PAUSE));
-                record(&mut self.seen.outdated, self.devices[number.device].outdated(number.count, now));
+                record(&mut self.seen.outdated, self.devices[number.device].staleness(number.count, now));
             }
             _ => {}
         }
@@ -139,7 +139,7 @@ impl Fleet<'_> {
         let payload = &frame["payload"];
         match (frame["type"].as_str()?, frame["eventType"].as_str()) {
             ("registered" | "resumed", _) => self.on_registered(index, frame),
-            ("rpc.response", _) => self.on_refusal(index, frame),
+            ("rpc.response", _) => self.on_error_reply(index, frame),
             ("event", Some("device-status")) => {
                 let id = payload["deviceId"].as_str()?.rsplit('-').next()?;
                 let other = self.devices.get(usize::from_str_radix(id, 16).ok()?)?;
@@ -181,10 +181,11 @@ impl Fleet<'_> {
 
     /// Handles a call's error reply, which is valid only if the desktop was disconnected or the rate limit was
     /// exceeded.
-    fn on_refusal(&mut self, index: usize, frame: &Value) -> Option<()> {
+    fn on_error_reply(&mut self, index: usize, frame: &Value) -> Option<()> {
         let phone = &self.devices[index];
-        let code =
-            frame["error"]["code"].as_i64().filter(|code| DESKTOP_AWAY.contains(code) || *code == RATE_LIMITED)?;
+        let code = frame["error"]["code"]
+            .as_i64()
+            .filter(|code| DESKTOP_UNAVAILABLE_CODES.contains(code) || *code == RATE_LIMITED)?;
         let CallState::Open { sent, .. } = phone.calling else { return phone.dropped_call.map(|_| ()) };
         let registered_at = self.devices[phone.desktop?].registered_at;
         if code == RATE_LIMITED {

@@ -40,7 +40,7 @@ impl MessageTemplate {
     }
 
     /// Appends a WebSocket frame with this id and optional member.
-    pub(super) fn push(&mut self, out: &mut Vec<u8>, number: MessageId, member: &[u8]) {
+    pub(super) fn push_frame(&mut self, out: &mut Vec<u8>, number: MessageId, member: &[u8]) {
         let digits = (BASE + number.device as u64 * EACH + number.count).to_string();
         let (before, after) = self.bytes.split_at(self.member_at);
         self.message.clear();
@@ -53,7 +53,7 @@ impl MessageTemplate {
     }
 
     /// Returns a message's id and optional member, or `None` if it does not match the template.
-    pub(super) fn read<'a>(&self, received: &'a [u8]) -> Option<(MessageId, &'a [u8])> {
+    pub(super) fn match_message<'a>(&self, received: &'a [u8]) -> Option<(MessageId, &'a [u8])> {
         let more = received.len().checked_sub(self.bytes.len())?;
         let (before, rest) = received.split_at_checked(self.member_at)?;
         let (member, after) = rest.split_at_checked(more)?;
@@ -83,19 +83,19 @@ mod tests {
             let number = MessageId { device: 41, count: 7 };
             let mut message = |member: &[u8]| {
                 let mut out = Vec::new();
-                text.push(&mut out, number, member);
+                text.push_frame(&mut out, number, member);
                 text.message.clone()
             };
             let (plain, with_more) = (message(b""), message(b"\"a\":1,"));
             assert_eq!((plain.len(), with_more.len()), (60, 66), "{pattern}");
-            assert_eq!(text.read(&plain), Some((number, &b""[..])), "{pattern}");
-            assert_eq!(text.read(&with_more), Some((number, &b"\"a\":1,"[..])), "{pattern}");
+            assert_eq!(text.match_message(&plain), Some((number, &b""[..])), "{pattern}");
+            assert_eq!(text.match_message(&with_more), Some((number, &b"\"a\":1,"[..])), "{pattern}");
             for index in 0..plain.len() {
                 let mut damaged = plain.clone();
                 damaged[index] ^= 1;
-                assert_ne!(text.read(&damaged), Some((number, &b""[..])), "{index}");
+                assert_ne!(text.match_message(&damaged), Some((number, &b""[..])), "{index}");
             }
-            assert_eq!(text.read(&plain[1..]), None);
+            assert_eq!(text.match_message(&plain[1..]), None);
         }
     }
 }

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::attributes::{EventAttributes, EventPosition};
-use super::compose;
+use super::event_builder;
 use super::link::RelayLink;
 use super::socket::RelaySocket;
 use script::ScriptedEvent;
@@ -29,10 +29,10 @@ pub(super) fn start(link: &RelayLink) -> Result<(), Box<dyn Error>> {
     for (role, session, script) in script::AGENTS {
         let mut agent = SimulatedAgent::connect(link, role, script)?;
         agent.emit(("session.started", "info", session), &[])?;
-        (0..OPENING_EVENTS).try_for_each(|_| agent.step())?;
+        (0..OPENING_EVENTS).try_for_each(|_| agent.emit_next_event())?;
         thread::Builder::new().name(format!("demo-{role}")).spawn(move || {
             // An error means that the relay closed the connection, which is how the demo ends.
-            let _closed = agent.work();
+            let _closed = agent.run();
         })?;
     }
     Ok(())
@@ -65,7 +65,7 @@ impl SimulatedAgent {
                 "capabilities":{{"control":{{"accepts":["control.attention.respond","control.cancel"]}}}}}}"#
         );
         Ok(Self {
-            socket: link.socket_with(&hello)?,
+            socket: link.open_websocket_with_hello(&hello)?,
             name,
             session: format!("demo-{role}"),
             script,
@@ -80,17 +80,17 @@ impl SimulatedAgent {
     }
 
     /// Sends events and handles commands until the connection fails or closes.
-    fn work(&mut self) -> Result<(), Box<dyn Error>> {
+    fn run(&mut self) -> Result<(), Box<dyn Error>> {
         loop {
             match self.socket.receive_until(self.due)? {
-                Some(message) => self.handle(&EventAttributes::read(&message))?,
-                None => self.step()?,
+                Some(message) => self.handle_command(&EventAttributes::read(&message))?,
+                None => self.emit_next_event()?,
             }
         }
     }
 
     /// Sends the next event of the script, unless the agent is waiting for an answer or its session has ended.
-    fn step(&mut self) -> Result<(), Box<dyn Error>> {
+    fn emit_next_event(&mut self) -> Result<(), Box<dyn Error>> {
         self.due = Instant::now() + STEP_DELAY;
         if self.question.is_some() || self.has_ended {
             return Ok(());
@@ -114,20 +114,20 @@ impl SimulatedAgent {
         (self.run, self.due) = (None, Instant::now() + RUN_DELAY);
     }
 
-    fn handle(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
+    fn handle_command(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
         if let Some((_, ack)) =
             self.acks.iter().find(|([source, id], _)| *source == command.source && *id == command.id)
         {
             return Ok(self.socket.send(ack)?);
         }
         match &*command.kind {
-            "control.attention.respond" => self.answer(command),
-            "control.cancel" => self.cancel(command),
+            "control.attention.respond" => self.handle_answer(command),
+            "control.cancel" => self.handle_cancel(command),
             _ => Ok(()),
         }
     }
 
-    fn answer(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
+    fn handle_answer(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
         let chosen = command.data.and_then(|data| data.member("answer")?.member("option")?.string());
         let reaction = script::REACTIONS.into_iter().find(|(option, _)| chosen.as_deref() == Some(*option));
         let Some((option, reaction)) = reaction else {
@@ -146,10 +146,10 @@ impl SimulatedAgent {
         let resolved = ("attention.resolved", "info", r#"{"resolution":"answered"}"#);
         self.emit(resolved, &[("subject", &question), ("cause", &answered)])?;
         self.remaining = reaction;
-        self.step()
+        self.emit_next_event()
     }
 
-    fn cancel(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
+    fn handle_cancel(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
         let names_current_run = self.run.as_ref().is_some_and(|run| command.about.is_empty() || *run == command.about);
         match command.data.and_then(|data| data.member("scope")?.string()).as_deref() {
             Some("session") => self.has_ended = true,
@@ -193,13 +193,14 @@ impl SimulatedAgent {
         (kind, severity, data): (&str, &str, &str),
         attributes: &[(&str, &str)],
     ) -> Result<(String, String), Box<dyn Error>> {
-        let (id, mut event) = compose::begin(kind, &self.name);
+        let (id, mut event) = event_builder::begin_event(kind, &self.name);
         event.string("session", &self.session);
         event.optional("run", self.run.as_deref());
         event.string("severity", severity);
         event.string("capture", "full");
         attributes.iter().for_each(|(name, value)| event.string(name, value));
-        let event = compose::finish(event, &[], Some(EventPosition { epoch: 0, seq: self.seq }), Some(data))?;
+        let event =
+            event_builder::finish_event(event, &[], Some(EventPosition { epoch: 0, seq: self.seq }), Some(data))?;
         self.seq += 1;
         self.socket.send(&event)?;
         Ok((id, event))

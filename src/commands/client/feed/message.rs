@@ -45,7 +45,7 @@ impl fmt::Display for GapReason {
 
 impl<'a> ServerMessage<'a> {
     /// Parses an SSE message.
-    pub(in crate::commands::client) fn of_stream(message: &'a [u8]) -> Self {
+    pub(in crate::commands::client) fn from_sse(message: &'a [u8]) -> Self {
         let Ok(text) = std::str::from_utf8(message) else { return Self::Other };
         let mut data: Option<Cow<'a, str>> = None;
         let mut name = "";
@@ -56,21 +56,21 @@ impl<'a> ServerMessage<'a> {
                 ("data", None) => data = Some(value.into()),
                 ("data", Some(data)) => *data = format!("{data}\n{value}").into(),
                 ("event", _) => name = value,
-                ("", _) if !value.is_empty() => return Self::of_comment(value),
+                ("", _) if !value.is_empty() => return Self::from_sse_comment(value),
                 _ => {}
             }
         }
         match data {
             // In a stream with cursors, notices are named events. The type of a real event contains a dot.
             Some(data) if ["gap", "dropped", "closing"].contains(&name) => {
-                value_at(&data, 0).map_or(Self::Other, |notice| Self::of_notice(name, notice))
+                value_at(&data, 0).map_or(Self::Other, |notice| Self::from_notice(name, notice))
             }
             data => data.map_or(Self::Other, Self::Event),
         }
     }
 
     /// Reads a notice that has the same JSON in both bindings.
-    fn of_notice(name: &str, notice: Value<'_>) -> Self {
+    fn from_notice(name: &str, notice: Value<'_>) -> Self {
         let reason = notice.member("reason").and_then(Value::string).unwrap_or_default();
         let count = || u64::try_from(integer(notice.member("count")?.text)?).ok();
         match (name, &*reason) {
@@ -88,7 +88,7 @@ impl<'a> ServerMessage<'a> {
         }
     }
 
-    fn of_comment(text: &'a str) -> Self {
+    fn from_sse_comment(text: &'a str) -> Self {
         let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
         let gap = || {
             let (session, position) = rest.rsplit_once(' ')?;
@@ -106,7 +106,7 @@ impl<'a> ServerMessage<'a> {
     }
 
     /// Parses a WebSocket message.
-    pub(in crate::commands::client) fn of_socket(text: &'a str) -> Self {
+    pub(in crate::commands::client) fn from_websocket(text: &'a str) -> Self {
         let Some(message) = value_at(text, 0) else { return Self::Other };
         let kind = message.member("type").and_then(Value::string).unwrap_or_default();
         if kind.contains('.') {
@@ -116,26 +116,26 @@ impl<'a> ServerMessage<'a> {
             let earliest = EventPosition::read(message.member("earliest")?)?;
             Some(Self::Gap { session: message.member("session")?.string()?, earliest })
         };
-        if kind == "replay-exhausted" { gap().unwrap_or(Self::Other) } else { Self::of_notice(&kind, message) }
+        if kind == "replay-exhausted" { gap().unwrap_or(Self::Other) } else { Self::from_notice(&kind, message) }
     }
 }
 
 /// Returns the reconnect delay in an SSE message that starts with `retry:`.
-pub(in crate::commands::client) fn retry_delay(message: &[u8]) -> Option<Duration> {
+pub(in crate::commands::client) fn parse_retry_delay(message: &[u8]) -> Option<Duration> {
     let line = std::str::from_utf8(message.strip_prefix(b"retry:")?).ok()?.lines().next()?;
     line.trim().parse().ok().map(Duration::from_millis)
 }
 
 /// A cursor that the relay has sent.
-pub(in crate::commands::client) struct CursorMark<'a> {
+pub(in crate::commands::client) struct ReceivedCursor<'a> {
     pub(in crate::commands::client) cursor: Cow<'a, str>,
     /// Whether it marks the end of the replay.
     pub(in crate::commands::client) ends_replay: bool,
 }
 
-impl<'a> CursorMark<'a> {
+impl<'a> ReceivedCursor<'a> {
     /// Finds the cursor in a message of either binding. The subscription must be one with cursors.
-    pub(in crate::commands::client) fn read(message: &'a [u8], parsed: &ServerMessage<'_>) -> Option<Self> {
+    pub(in crate::commands::client) fn from_message(message: &'a [u8], parsed: &ServerMessage<'_>) -> Option<Self> {
         let is_event = matches!(parsed, ServerMessage::Event(_));
         if let Some(rest) = message.strip_prefix(b"id: ") {
             let (cursor, rest) = rest.split_at(memchr::memchr(b'\n', rest)?);
@@ -176,10 +176,10 @@ mod tests {
             ),
             (&format!("id: s:0:1\nevent: run.started\ndata: {event}"), event, ServerMessage::Event(event.into())),
         ] {
-            assert_eq!(ServerMessage::of_stream(format!("{stream}\n\n").as_bytes()), parsed, "{stream}");
-            assert_eq!(ServerMessage::of_socket(socket), parsed, "{socket}");
+            assert_eq!(ServerMessage::from_sse(format!("{stream}\n\n").as_bytes()), parsed, "{stream}");
+            assert_eq!(ServerMessage::from_websocket(socket), parsed, "{socket}");
         }
-        assert_eq!(retry_delay(b"retry: 1500\n\n"), Some(Duration::from_millis(1500)));
-        assert_eq!(ServerMessage::of_stream(b"data: {\r\ndata: }\r\n\r\n"), ServerMessage::Event("{\n}".into()));
+        assert_eq!(parse_retry_delay(b"retry: 1500\n\n"), Some(Duration::from_millis(1500)));
+        assert_eq!(ServerMessage::from_sse(b"data: {\r\ndata: }\r\n\r\n"), ServerMessage::Event("{\n}".into()));
     }
 }

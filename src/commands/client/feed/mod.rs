@@ -7,7 +7,7 @@ use ureq::BodyReader;
 
 use super::error::LinkError;
 use super::socket::RelaySocket;
-use super::stream::SseReader;
+use super::sse_reader::SseReader;
 use message::ServerMessage;
 
 /// An open subscription.
@@ -24,29 +24,29 @@ pub(super) enum Feed {
 
 impl Feed {
     /// Wraps a socket that has already subscribed.
-    pub(super) fn of_socket(socket: RelaySocket) -> Self {
+    pub(super) fn from_socket(socket: RelaySocket) -> Self {
         Self::Socket { socket: Box::new(socket), waiting: None, current: Utf8Bytes::default() }
     }
 
     /// Returns the next message, raw and parsed, without blocking.
     pub(super) fn next(&mut self) -> Option<(&[u8], ServerMessage<'_>)> {
         match self {
-            Self::Stream(stream) => stream.message().map(|message| (message, ServerMessage::of_stream(message))),
+            Self::Stream(stream) => stream.next_message().map(|message| (message, ServerMessage::from_sse(message))),
             Self::Socket { socket, waiting, current } => {
                 *current = waiting.take().or_else(|| socket.try_receive())?;
-                Some((current.as_bytes(), ServerMessage::of_socket(current)))
+                Some((current.as_bytes(), ServerMessage::from_websocket(current)))
             }
         }
     }
 
     /// Blocks until more input arrives. Returns false if the relay has ended the feed.
-    pub(super) fn wait(&mut self) -> Result<bool, LinkError> {
+    pub(super) fn wait_for_input(&mut self) -> Result<bool, LinkError> {
         match self {
             Self::Stream(stream) => {
-                stream.read().map_err(|error| LinkError::Failed(format!("the connection failed: {error}")))
+                stream.fill_buffer().map_err(|error| LinkError::Failed(format!("the connection failed: {error}")))
             }
             Self::Socket { socket, waiting, .. } => {
-                *waiting = socket.wait()?;
+                *waiting = socket.wait_for_message()?;
                 Ok(waiting.is_some())
             }
         }

@@ -45,7 +45,7 @@ const GEMINI_CLI_HOOKS: &[&str] = &[
 ];
 
 /// Returns the hooks that `hook install` adds.
-pub(super) fn installed_hooks(agent: CodingAgent) -> Vec<&'static str> {
+pub(super) fn hooks_to_install(agent: CodingAgent) -> Vec<&'static str> {
     match agent {
         CodingAgent::ClaudeCode => [COMMON_HOOKS, CLAUDE_CODE_HOOKS].concat(),
         CodingAgent::Codex => [COMMON_HOOKS, CODEX_HOOKS].concat(),
@@ -95,8 +95,9 @@ pub(in crate::commands::client) const fn start_advice(agent: CodingAgent) -> &'s
 
 /// Returns the name that Claude Code gives to the hook with this `name` and `payload`. The other modules use only
 /// these names.
-pub(super) fn common_name<'a>(agent: CodingAgent, name: &'a str, payload: Value<'_>) -> &'a str {
-    let has_failed = || payload.member("tool_response").and_then(|response| response.present("error")).is_some();
+pub(super) fn canonical_hook_name<'a>(agent: CodingAgent, name: &'a str, payload: Value<'_>) -> &'a str {
+    let has_failed =
+        || payload.member("tool_response").and_then(|response| response.non_null_member("error")).is_some();
     let is_automatic = || payload.member("trigger").and_then(|trigger| trigger.raw_string()) == Some("auto");
     match (agent, name) {
         (CodingAgent::GeminiCli, "BeforeAgent") => "UserPromptSubmit",

@@ -3,8 +3,8 @@
 use serde::Deserialize;
 
 use super::content::ContentFilter;
-use super::mapping::{HookInput, json, prose_of, text_of};
-use super::question::{FormField, elements, is_user_question};
+use super::event_mapping::{HookInput, finish_json, read_display_text_member, read_text_member};
+use super::question::{FormField, array_elements, is_user_question};
 use crate::commands::client::attributes::{attribute_text, readable_text};
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 
@@ -28,28 +28,32 @@ pub(super) fn validate(question: &str, answer: Value<'_>, filter: ContentFilter<
         fields: Vec<FormField>,
     }
     let form: QuestionForm = simd_json::from_slice(&mut question.as_bytes().to_vec()).map_err(|e| e.to_string())?;
-    let option = text_of(answer, "option");
-    let text = prose_of(answer, "text").filter(|text| !text.trim().is_empty());
-    let single = match (form.fields.as_slice(), answer.present("values")) {
-        ([], _) => return permission(option, text, filter),
-        (fields, Some(values)) if values.kind == Kind::Object => return form_values(fields, values, filter),
-        _ if option.as_deref() == Some("deny") => return permission(option, text, filter),
+    let option = read_text_member(answer, "option");
+    let text = read_display_text_member(answer, "text").filter(|text| !text.trim().is_empty());
+    let single = match (form.fields.as_slice(), answer.non_null_member("values")) {
+        ([], _) => return validate_permission_answer(option, text, filter),
+        (fields, Some(values)) if values.kind == Kind::Object => return validate_form_values(fields, values, filter),
+        _ if option.as_deref() == Some("deny") => return validate_permission_answer(option, text, filter),
         ([field], None) => option.or(text).map(|value| (field, value)),
         _ => None,
     };
     // A client that does not know forms can answer one that has a single field.
     let (field, value) = single.ok_or("answer a form with values, an object that has one member per field")?;
-    let chosen = field.choices.iter().find(|choice| choice.is_named(value.trim()));
+    let chosen = field.choices.iter().find(|choice| choice.matches_answer(value.trim()));
     let is_id = field.choices.iter().any(|choice| choice.id == value);
     let value = quoted(chosen.filter(|_| !is_id).map_or(&value, |choice| &choice.id));
     let mut values = ObjectWriter::default();
     values.raw(&field.id, &if field.multi { array([value]) } else { value });
-    form_values(&form.fields, value_at(&json(values), 0).ok_or("the answer is not valid JSON")?, filter)
+    validate_form_values(&form.fields, value_at(&finish_json(values), 0).ok_or("the answer is not valid JSON")?, filter)
 }
 
 /// Reads the answer to a permission request. Text other than `allow` or `deny` denies the request and becomes the
 /// reason.
-fn permission(option: Option<String>, text: Option<String>, filter: ContentFilter<'_>) -> Result<ValidAnswer, String> {
+fn validate_permission_answer(
+    option: Option<String>,
+    text: Option<String>,
+    filter: ContentFilter<'_>,
+) -> Result<ValidAnswer, String> {
     let word = text.as_deref().map(|text| text.trim().to_ascii_lowercase());
     let (option, reason) = match (option.as_deref(), word.as_deref()) {
         (Some("allow"), _) | (None, Some("allow")) => ("allow", None),
@@ -61,9 +65,9 @@ fn permission(option: Option<String>, text: Option<String>, filter: ContentFilte
         let mut answer = ObjectWriter::default();
         answer.string("option", option);
         answer.optional("text", reason);
-        json(answer)
+        finish_json(answer)
     };
-    let shown = reason.as_deref().and_then(|reason| filter.text(reason));
+    let shown = reason.as_deref().and_then(|reason| filter.filter_text(reason));
     Ok(ValidAnswer {
         applied: write(reason.as_deref()),
         recorded: write(shown.as_deref()),
@@ -71,14 +75,18 @@ fn permission(option: Option<String>, text: Option<String>, filter: ContentFilte
     })
 }
 
-fn form_values(fields: &[FormField], values: Value<'_>, filter: ContentFilter<'_>) -> Result<ValidAnswer, String> {
+fn validate_form_values(
+    fields: &[FormField],
+    values: Value<'_>,
+    filter: ContentFilter<'_>,
+) -> Result<ValidAnswer, String> {
     let (mut applied, mut recorded) = (ObjectWriter::default(), ObjectWriter::default());
     for field in fields {
         let is_empty = |value: &Value<'_>| match value.kind {
             Kind::Array => value.elements().next().is_none(),
             _ => value.raw_string() == Some(""),
         };
-        let Some(value) = values.present(&field.id).filter(|value| !is_empty(value)) else {
+        let Some(value) = values.non_null_member(&field.id).filter(|value| !is_empty(value)) else {
             if field.required {
                 return Err(format!("field {} is required", field.id));
             }
@@ -86,13 +94,13 @@ fn form_values(fields: &[FormField], values: Value<'_>, filter: ContentFilter<'_
         };
         let items: Vec<Value<'_>> =
             if field.multi && value.kind == Kind::Array { value.elements().collect() } else { vec![value] };
-        if !items.iter().all(|item| fits(field, *item)) {
+        if !items.iter().all(|item| is_valid_field_value(field, *item)) {
             return Err(format!("the value of field {} is not one that the form allows", field.id));
         }
         // Choices, numbers and booleans are metadata. Anything that the user typed is not.
         let shown = items.iter().filter_map(|item| match item.kind {
             Kind::String if !is_choice(field, *item) => {
-                let text = filter.text(&readable_text(*item))?;
+                let text = filter.filter_text(&readable_text(*item))?;
                 Some(quoted(filter.mask_for_key(&field.id).unwrap_or(&text)))
             }
             _ => Some(item.text.as_bytes().to_vec()),
@@ -106,7 +114,7 @@ fn form_values(fields: &[FormField], values: Value<'_>, filter: ContentFilter<'_
             shown.iter().for_each(|shown| recorded.raw(&field.id, shown));
         }
     }
-    let [applied, recorded] = [applied, recorded].map(|values| format!(r#"{{"values":{}}}"#, json(values)));
+    let [applied, recorded] = [applied, recorded].map(|values| format!(r#"{{"values":{}}}"#, finish_json(values)));
     Ok(ValidAnswer { applied, recorded, is_denial: false })
 }
 
@@ -114,7 +122,7 @@ fn is_choice(field: &FormField, value: Value<'_>) -> bool {
     field.choices.iter().any(|choice| choice.id == attribute_text(value))
 }
 
-fn fits(field: &FormField, value: Value<'_>) -> bool {
+fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
     match (field.kind.as_str(), value.kind) {
         ("string", Kind::String) | ("boolean", Kind::True | Kind::False) => true,
         ("select", Kind::String) => field.other || is_choice(field, value),
@@ -127,7 +135,7 @@ fn fits(field: &FormField, value: Value<'_>) -> bool {
 }
 
 /// Returns the JSON that makes the agent act on a [`ValidAnswer::applied`].
-pub(super) fn decision(input: &HookInput<'_>, answer: &str) -> Result<String, &'static str> {
+pub(super) fn decision_json(input: &HookInput<'_>, answer: &str) -> Result<String, &'static str> {
     let answer = value_at(answer, 0).ok_or("the stored answer is not valid JSON")?;
     let values = answer.member("values");
     let mut output = ObjectWriter::default();
@@ -141,37 +149,39 @@ pub(super) fn decision(input: &HookInput<'_>, answer: &str) -> Result<String, &'
             values.zip(input.root.member("tool_input").filter(|_| is_user_question(input)))
         {
             decision.string("behavior", "allow");
-            decision.raw("updatedInput", &with_answers(arguments, values));
-        } else if text_of(answer, "option").as_deref() == Some("allow") {
+            decision.raw("updatedInput", &arguments_with_answers(arguments, values));
+        } else if read_text_member(answer, "option").as_deref() == Some("allow") {
             decision.string("behavior", "allow");
             // Claude Code ignores the approval of an interactive tool that comes without its input.
             if input.is_interactive_tool() {
-                let arguments = input.root.present("tool_input").map_or("{}", |arguments| arguments.text);
+                let arguments = input.root.non_null_member("tool_input").map_or("{}", |arguments| arguments.text);
                 decision.raw("updatedInput", arguments.as_bytes());
             }
         } else {
             decision.string("behavior", "deny");
-            decision.string("message", prose_of(answer, "text").as_deref().unwrap_or(DENIED));
+            decision.string("message", read_display_text_member(answer, "text").as_deref().unwrap_or(DENIED));
         }
         output.raw("decision", &decision.finish());
     }
-    Ok(format!(r#"{{"hookSpecificOutput":{}}}"#, json(output)))
+    Ok(format!(r#"{{"hookSpecificOutput":{}}}"#, finish_json(output)))
 }
 
 /// Adds `answers` to the arguments of `AskUserQuestion`. It maps each question's text to the chosen labels.
-fn with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
+fn arguments_with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
     let mut answers = ObjectWriter::default();
-    for (question, number) in elements(arguments, "questions").zip(1_usize..) {
+    for (question, number) in array_elements(arguments, "questions").zip(1_usize..) {
         let Some(value) = values.member(&number.to_string()) else { continue };
         let label = |item: Value<'_>| {
             let text = readable_text(item);
-            let mut options = elements(question, "options").zip(1_usize..);
+            let mut options = array_elements(question, "options").zip(1_usize..);
             let chosen = options.find(|(_, number)| number.to_string() == text);
-            chosen.and_then(|(option, _)| prose_of(option, "label")).unwrap_or_else(|| text.into_owned())
+            chosen
+                .and_then(|(option, _)| read_display_text_member(option, "label"))
+                .unwrap_or_else(|| text.into_owned())
         };
         let labels: Vec<String> =
             if value.kind == Kind::Array { value.elements().map(label).collect() } else { vec![label(value)] };
-        answers.string(&prose_of(question, "question").unwrap_or_default(), &labels.join(", "));
+        answers.string(&read_display_text_member(question, "question").unwrap_or_default(), &labels.join(", "));
     }
     let mut updated = ObjectWriter::default();
     for member in arguments.members().filter(|member| member.name != "answers") {

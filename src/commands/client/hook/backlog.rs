@@ -54,7 +54,7 @@ impl EventBacklog {
     }
 
     /// Returns the file's path for a message.
-    pub(super) fn name(&self) -> String {
+    pub(super) fn display_path(&self) -> String {
         self.path.display().to_string()
     }
 
@@ -63,7 +63,7 @@ impl EventBacklog {
     }
 
     /// Returns the file's bytes, or none if there is no file. The caller holds the lock.
-    fn bytes(&self) -> io::Result<Vec<u8>> {
+    fn read_bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         match File::open(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -75,39 +75,39 @@ impl EventBacklog {
     /// Adds events at the end.
     pub(super) fn append(&self, events: &[String]) -> io::Result<()> {
         let _lock = self.lock()?;
-        let file = files::open(&self.path)?;
+        let file = files::open_private(&self.path)?;
         let (length, mut last) = (file.metadata()?.len(), [b'\n']);
         let mut text = String::new();
         match length.checked_sub(1) {
             Some(end) => file.read_exact_at(&mut last, end)?,
-            None => text = header(),
+            None => text = file_header(),
         }
         // A line that was cut off must not damage the next one.
         text.extend((last != [b'\n']).then_some('\n'));
         for event in events {
-            text += &line_of(event);
+            text += &encode_line(event);
         }
         let undo = || if length == 0 { fs::remove_file(&self.path) } else { file.set_len(length) };
         file.write_all_at(text.as_bytes(), length).inspect_err(|_| drop(undo()))
     }
 
     /// Passes the intact events to `select`, oldest first, and collects what it returns.
-    fn select<T>(&self, mut select: impl FnMut(&str) -> Option<T>) -> io::Result<Vec<T>> {
-        let bytes = self.lock().and_then(|_lock| self.bytes())?;
+    fn filter_map_events<T>(&self, mut select: impl FnMut(&str) -> Option<T>) -> io::Result<Vec<T>> {
+        let bytes = self.lock().and_then(|_lock| self.read_bytes())?;
         let Ok(lines) = BacklogLine::parse_all(&bytes) else { return Ok(Vec::new()) };
         Ok(lines.iter().filter_map(|line| select(line.event?.1)).collect())
     }
 
     /// Returns a session's events, oldest first.
-    pub(super) fn events(&self, session: &str) -> io::Result<Vec<String>> {
-        self.select(|event| (session_of(event) == session).then(|| event.to_owned()))
+    pub(super) fn session_events(&self, session: &str) -> io::Result<Vec<String>> {
+        self.filter_map_events(|event| (event_session(event) == session).then(|| event.to_owned()))
     }
 
     /// Returns each session with its oldest event.
-    fn oldest_events(&self) -> io::Result<Vec<(String, String)>> {
+    fn oldest_event_per_session(&self) -> io::Result<Vec<(String, String)>> {
         let mut seen = HashSet::new();
-        self.select(|event| {
-            let session = session_of(event);
+        self.filter_map_events(|event| {
+            let session = event_session(event);
             seen.insert(session.clone()).then(|| (session, event.to_owned()))
         })
     }
@@ -118,24 +118,24 @@ impl EventBacklog {
         let is_listed =
             |(checksum, event): (u32, &str)| checksums.contains(&checksum) && events.iter().any(|sent| sent == event);
         let _lock = self.lock()?;
-        let bytes = self.bytes()?;
+        let bytes = self.read_bytes()?;
         let Ok(mut lines) = BacklogLine::parse_all(&bytes) else { return Ok(()) };
         lines.retain(|line| !line.event.is_some_and(is_listed));
-        self.replace(&lines, &[])
+        self.rewrite(&lines, &[])
     }
 
     /// Returns whether the file is full or lacks this version's header. It reads only the header, so that a large
     /// backlog does not delay the hooks that wait to store their events.
     pub(super) fn must_be_repaired_first(&self) -> bool {
         let Ok((_lock, file)) = self.lock().and_then(|lock| Ok((lock, File::open(&self.path)?))) else { return false };
-        let mut start = vec![0; header().len()];
-        let has_header = file.read_exact_at(&mut start, 0).is_ok() && start == header().as_bytes();
+        let mut start = vec![0; file_header().len()];
+        let has_header = file.read_exact_at(&mut start, 0).is_ok() && start == file_header().as_bytes();
         !has_header
             || file.metadata().is_ok_and(|file| file.len() >= BYTES_MAX as u64 || file.len() == start.len() as u64)
     }
 
     pub(super) fn has_damaged_lines(&self) -> bool {
-        let bytes = self.lock().and_then(|_lock| self.bytes()).unwrap_or_default();
+        let bytes = self.lock().and_then(|_lock| self.read_bytes()).unwrap_or_default();
         BacklogLine::parse_all(&bytes).is_ok_and(|lines| lines.iter().any(|line| line.event.is_none()))
     }
 
@@ -143,14 +143,14 @@ impl EventBacklog {
     /// `report` returns the event for each loss, which enters the file in the same step as the loss.
     pub(super) fn repair(&self, mut report: impl FnMut(&BacklogLoss) -> io::Result<String>) -> io::Result<()> {
         let _lock = self.lock()?;
-        let bytes = self.bytes()?;
+        let bytes = self.read_bytes()?;
         let mut lines = match BacklogLine::parse_all(&bytes) {
             Ok(lines) => lines,
             Err(reason) => {
                 let message = format!("the backlog {reason}, so it was not sent but renamed to end in .unreadable");
                 let event = report(&BacklogLoss { kind: "backlog_unreadable", count: None, message })?;
                 fs::rename(&self.path, self.path.with_extension("unreadable"))?;
-                return self.replace(&[], &[event]);
+                return self.rewrite(&[], &[event]);
             }
         };
         let mut losses = Vec::new();
@@ -177,24 +177,24 @@ impl EventBacklog {
             losses.push(BacklogLoss { kind: "backlog_full", count: Some(dropped), message });
         }
         let events = losses.iter().map(report).collect::<io::Result<Vec<String>>>()?;
-        if events.is_empty() { Ok(()) } else { self.replace(&lines, &events) }
+        if events.is_empty() { Ok(()) } else { self.rewrite(&lines, &events) }
     }
 
     /// Replaces the file atomically with `lines` and new `events`, or removes it if there are none. The caller holds
     /// the lock.
-    fn replace(&self, lines: &[BacklogLine<'_>], events: &[String]) -> io::Result<()> {
+    fn rewrite(&self, lines: &[BacklogLine<'_>], events: &[String]) -> io::Result<()> {
         if lines.is_empty() && events.is_empty() {
             return fs::remove_file(&self.path)
                 .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) });
         }
-        let mut bytes = header().into_bytes();
+        let mut bytes = file_header().into_bytes();
         for line in lines {
             bytes.extend_from_slice(line.bytes);
             bytes.push(b'\n');
         }
-        bytes.extend(events.iter().flat_map(|event| line_of(event).into_bytes()));
+        bytes.extend(events.iter().flat_map(|event| encode_line(event).into_bytes()));
         let next = self.path.with_extension("next");
-        let mut file = files::open(&next)?;
+        let mut file = files::open_private(&next)?;
         let written = file.set_len(0).and_then(|()| file.write_all(&bytes));
         written.and_then(|()| fs::rename(&next, &self.path)).inspect_err(|_| drop(fs::remove_file(&next)))
     }
@@ -202,17 +202,17 @@ impl EventBacklog {
 
 /// Returns an event's session, or "" if it has none. Every hook calls this for the whole file, so it parses only that
 /// value. Hooks write the attribute before the payload, and their only event without it has an empty payload.
-pub(super) fn session_of(event: &str) -> String {
+pub(super) fn event_session(event: &str) -> String {
     const NAME: &str = r#""session":"#;
     let value = event.find(NAME).and_then(|start| value_at(event, start + NAME.len()));
     value.map(|value| attribute_text(value).into_owned()).unwrap_or_default()
 }
 
-fn line_of(event: &str) -> String {
+fn encode_line(event: &str) -> String {
     format!("{:08x} {event}\n", crc32fast::hash(event.as_bytes()))
 }
 
-fn header() -> String {
+fn file_header() -> String {
     format!("{FORMAT}{VERSION}\n")
 }
 

@@ -93,7 +93,7 @@ pub(super) struct CodexDaemon {
 
 impl CodexDaemon {
     /// Connects and subscribes to a running thread, within `timeout`. The daemon then repeats its pending requests.
-    pub(super) fn join(path: &Path, thread: &str, timeout: Duration) -> HookResult<Self> {
+    pub(super) fn join_thread(path: &Path, thread: &str, timeout: Duration) -> HookResult<Self> {
         let deadline = Instant::now() + timeout;
         let stream = connect_unix(path)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -111,7 +111,7 @@ impl CodexDaemon {
         Ok(daemon)
     }
 
-    pub(super) fn pending(&self) -> &[ApprovalRequest] {
+    pub(super) fn pending_requests(&self) -> &[ApprovalRequest] {
         &self.pending
     }
 
@@ -133,7 +133,7 @@ impl CodexDaemon {
     /// Answers a request unless another client has answered it, and waits until the daemon has taken an answer.
     ///
     /// A denial cannot carry a `reason`, so that is sent before it, as a message of the user.
-    pub(super) fn answer(&mut self, id: &OwnedValue, is_allowed: bool, reason: Option<&str>) -> HookResult<()> {
+    pub(super) fn answer_request(&mut self, id: &OwnedValue, is_allowed: bool, reason: Option<&str>) -> HookResult<()> {
         self.poll()?;
         let Some(request) = self.pending.iter().find(|request| request.id == *id) else { return Ok(()) };
         let word = if is_allowed { "accept" } else { "decline" };
@@ -152,7 +152,7 @@ impl CodexDaemon {
         self.send(&json!({"id": id, "result": result}))?;
         let deadline = Instant::now() + self.timeout;
         while self.is_pending(id) {
-            self.read_before(deadline)?;
+            self.read_with_deadline(deadline)?;
         }
         Ok(())
     }
@@ -161,7 +161,7 @@ impl CodexDaemon {
     fn call(&mut self, method: &str, parameters: &OwnedValue, deadline: Instant) -> HookResult<()> {
         self.send(&json!({"id": method, "method": method, "params": parameters}))?;
         loop {
-            match self.read_before(deadline)? {
+            match self.read_with_deadline(deadline)? {
                 DaemonInput::Response { id, has_failed: false } if id == method => return Ok(()),
                 DaemonInput::Response { id, .. } if id == method => {
                     return Err(format!("Codex's daemon refused {method}").into());
@@ -175,7 +175,7 @@ impl CodexDaemon {
         Ok(self.socket.send(Message::text(simd_json::to_string(message)?))?)
     }
 
-    fn read_before(&mut self, deadline: Instant) -> HookResult<DaemonInput> {
+    fn read_with_deadline(&mut self, deadline: Instant) -> HookResult<DaemonInput> {
         const LATE: &str = "Codex's daemon did not respond in time";
         let left = deadline.checked_duration_since(Instant::now()).ok_or(LATE)?;
         Ok(self.read(left)?.ok_or(LATE)?)

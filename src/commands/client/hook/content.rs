@@ -51,11 +51,11 @@ impl ContentPolicy {
     }
 
     /// Returns the filter for events other than questions and their answers.
-    pub(super) fn events(&self) -> ContentFilter<'_> {
+    pub(super) fn event_filter(&self) -> ContentFilter<'_> {
         ContentFilter { level: self.events, policy: self }
     }
 
-    pub(super) fn questions(&self) -> ContentFilter<'_> {
+    pub(super) fn question_filter(&self) -> ContentFilter<'_> {
         ContentFilter { level: self.questions, policy: self }
     }
 }
@@ -69,12 +69,12 @@ pub(super) struct ContentFilter<'a> {
 
 impl ContentFilter<'_> {
     /// Returns free text as this level allows it, or `None` below `redacted`.
-    pub(super) fn text(self, text: &str) -> Option<String> {
-        Some(self.text_within(text, TextKind::Prose, CONTENT_BYTES_MAX)?.text)
+    pub(super) fn filter_text(self, text: &str) -> Option<String> {
+        Some(self.filter_and_truncate(text, TextKind::Prose, CONTENT_BYTES_MAX)?.text)
     }
 
-    /// Returns free text like [`Self::text`], truncated to about `bytes_max`.
-    pub(super) fn text_within(self, text: &str, kind: TextKind, bytes_max: usize) -> Option<RedactedText> {
+    /// Returns free text like [`Self::filter_text`], truncated to about `bytes_max`.
+    pub(super) fn filter_and_truncate(self, text: &str, kind: TextKind, bytes_max: usize) -> Option<RedactedText> {
         // Redaction sees more than is kept, so that it recognizes a secret that crosses the limit.
         let read = &text[..text.floor_char_boundary(bytes_max + STRING_BYTES_MAX)];
         let mut shown = match self.level {
@@ -98,7 +98,7 @@ impl ContentFilter<'_> {
     }
 
     /// Returns the kind of a part of a JSON value, or `None` if that part is a secret and this level hides secrets.
-    pub(super) fn unless_masked(self, kind: Option<TextKind>) -> Option<TextKind> {
+    pub(super) fn kind_unless_masked(self, kind: Option<TextKind>) -> Option<TextKind> {
         kind.or((self.level != Capture::Redacted).then_some(TextKind::Prose))
     }
 
@@ -139,7 +139,7 @@ struct ValueCopy<'a> {
 impl ValueCopy<'_> {
     /// Writes a value of this `kind`. Without a kind, the value is a secret.
     fn write(&mut self, value: Value<'_>, kind: Option<TextKind>) {
-        let Some(kind) = self.filter.unless_masked(kind) else { return self.json.extend(quoted(SECRET)) };
+        let Some(kind) = self.filter.kind_unless_masked(kind) else { return self.json.extend(quoted(SECRET)) };
         match value.kind {
             Kind::Object => {
                 self.json.push(b'{');
@@ -150,7 +150,7 @@ impl ValueCopy<'_> {
                     let name = unescape(member.name).unwrap_or(member.name.into());
                     self.write_string(&name, TextKind::Prose);
                     self.json.push(b':');
-                    self.write(member.value, kind.of_member(value, &name, member.value));
+                    self.write(member.value, kind.for_member(value, &name, member.value));
                 }
                 self.json.push(b'}');
             }
@@ -161,7 +161,7 @@ impl ValueCopy<'_> {
                     if !self.begin_item(index, r#""… [truncated]""#) {
                         break;
                     }
-                    self.write(element, kind.of_element(previous.replace(element), element));
+                    self.write(element, kind.for_element(previous.replace(element), element));
                 }
                 self.json.push(b']');
             }
@@ -183,7 +183,7 @@ impl ValueCopy<'_> {
     }
 
     fn write_string(&mut self, text: &str, kind: TextKind) {
-        let shown = self.filter.text_within(text, kind, STRING_BYTES_MAX).unwrap_or_default().text;
+        let shown = self.filter.filter_and_truncate(text, kind, STRING_BYTES_MAX).unwrap_or_default().text;
         self.is_truncated |= shown.ends_with(&format!("[truncated from {} bytes]", text.len()));
         self.json.extend(quoted(&shown));
     }
@@ -259,7 +259,7 @@ mod tests {
     fn truncating_a_text_that_repeats_the_token_leaves_no_part_of_it() {
         let token = format!(".{}", "Z".repeat(999));
         for level in [Capture::Redacted, Capture::Full] {
-            let shown = ContentPolicy::with_token(level, &token).events().text(&token.repeat(60)).unwrap();
+            let shown = ContentPolicy::with_token(level, &token).event_filter().filter_text(&token.repeat(60)).unwrap();
             assert!(shown.starts_with(SECRET) && !shown.contains('Z'), "{shown}");
         }
     }

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use super::HookResult;
 use super::backlog::{BacklogLoss, EventBacklog, SendingLock};
 use super::content::ContentPolicy;
-use super::mapping::{json, text_of};
-use super::probe::{PostEvents, TokenProbe};
+use super::event_mapping::{finish_json, read_text_member};
 use super::session::SessionFiles;
-use crate::commands::client::error::{LinkError, RelayRefusal};
+use super::token_probe::{PostEvents, TokenProbe};
+use crate::commands::client::error::{LinkError, RelayRejection};
 use crate::commands::client::link::RelayLink;
-use crate::commands::client::notice;
+use crate::commands::client::print_notice;
 use crate::commands::connection::DEFAULT_TIMEOUT;
 use crate::ops::config::HookCommand;
 use crate::wire::json::{ObjectWriter, value_at};
@@ -39,10 +39,10 @@ impl BacklogDelivery<'_> {
     pub(super) fn send_session(&self, session: &str, own: Option<&String>) -> HookResult<()> {
         // The watchdog ends a hook before this timeout.
         let timeout = DEFAULT_TIMEOUT + self.command.timeout;
-        let lock = self.backlog.sender(session)?;
-        let events = self.backlog.events(session)?;
+        let lock = self.backlog.lock_sending(session)?;
+        let events = self.backlog.session_events(session)?;
         if own.is_none_or(|own| events.contains(own)) && self.send(&lock, &events, timeout)? {
-            self.send(&lock, &self.backlog.events(session)?, timeout)?;
+            self.send(&lock, &self.backlog.session_events(session)?, timeout)?;
         }
         Ok(())
     }
@@ -61,7 +61,7 @@ impl BacklogDelivery<'_> {
         // short delay is waited out, and a session keeps its batch size across a long one.
         let mut batch_sizes = HashMap::new();
         let post = |body: &str| match self.post(body, timeout) {
-            Err(LinkError::Refused(RelayRefusal { status: 429, retry_after: Some(delay), .. }))
+            Err(LinkError::Refused(RelayRejection { status: 429, retry_after: Some(delay), .. }))
                 if delay <= RATE_DELAY_MAX =>
             {
                 thread::sleep(delay);
@@ -73,7 +73,7 @@ impl BacklogDelivery<'_> {
             let bytes_max = batch_sizes.entry(lock.session.clone()).or_insert(FIRST_BATCH_BYTES);
             // A size that had grown may be why the last attempt timed out.
             *bytes_max = FIRST_BATCH_BYTES.min(*bytes_max);
-            self.send_with(lock, &self.backlog.events(&lock.session)?, bytes_max, &post).map(drop)
+            self.send_with(lock, &self.backlog.session_events(&lock.session)?, bytes_max, &post).map(drop)
         })
     }
 
@@ -86,7 +86,7 @@ impl BacklogDelivery<'_> {
     }
 
     fn post(&self, body: &str, timeout: Duration) -> Result<String, LinkError> {
-        self.link.publish_within(body.as_bytes(), "application/x-ndjson", timeout)
+        self.link.publish_with_timeout(body.as_bytes(), "application/x-ndjson", timeout)
     }
 
     fn send_with(
@@ -105,7 +105,7 @@ impl BacklogDelivery<'_> {
             });
             let (batch, rest) = events.split_at(fitting.count().max(1));
             let lines = batch.iter().enumerate().map(|(index, event)| {
-                with_past_deadline(event, &events[index + 1..]).map_or(Cow::Borrowed(event.as_str()), Cow::Owned)
+                expire_if_closed(event, &events[index + 1..]).map_or(Cow::Borrowed(event.as_str()), Cow::Owned)
             });
             let body = lines.collect::<Vec<_>>().join("\n");
             let refusal = match post(&body) {
@@ -119,7 +119,7 @@ impl BacklogDelivery<'_> {
                 }
                 // A wrong token or a proxy's setting refuses every event, and the user can correct that. A narrow
                 // grant or a firewall's rule refuses only some.
-                if !is_about_events(&refusal) && !is_session_allowed {
+                if !is_caused_by_events(&refusal) && !is_session_allowed {
                     let probe = TokenProbe { post, command: self.command, policy: self.policy };
                     is_session_allowed = probe.may_publish_in(&lock.session, newest)?;
                     if !is_session_allowed {
@@ -145,9 +145,9 @@ impl BacklogDelivery<'_> {
 
     /// Reports that a refused event is dropped. Returns whether it has added an event about that to the backlog. It
     /// does not for a type that the token's grants leave out, because that loss is intended.
-    fn report_drop(&self, session: &str, event: &str, refusal: &RelayRefusal) -> HookResult<bool> {
-        let kind = value_at(event, 0).and_then(|event| text_of(event, "type")).unwrap_or_default();
-        notice(&format!("hook: dropped one {kind} event, because the relay refused it: {refusal}"));
+    fn report_drop(&self, session: &str, event: &str, refusal: &RelayRejection) -> HookResult<bool> {
+        let kind = value_at(event, 0).and_then(|event| read_text_member(event, "type")).unwrap_or_default();
+        print_notice(&format!("hook: dropped one {kind} event, because the relay refused it: {refusal}"));
         // A report about a report could repeat without end.
         if refusal.code == "unauthorized" || kind == "error.raised" || session.is_empty() {
             return Ok(false);
@@ -155,23 +155,25 @@ impl BacklogDelivery<'_> {
         let message = format!("one {kind} event was refused with status {}", refusal.status);
         let files = SessionFiles::new(self.command, session)?;
         let mut state = files.lock(false)?;
-        state.report_loss(&BacklogLoss { kind: "event_refused", count: Some(1), message }, self.policy.events());
+        state.report_loss(&BacklogLoss { kind: "event_refused", count: Some(1), message }, self.policy.event_filter());
         Ok(state.save()?.is_stored)
     }
 }
 
 /// Returns whether a refusal is certainly caused by the events in a request, and not by the token or a proxy.
-fn is_about_events(refusal: &RelayRefusal) -> bool {
+fn is_caused_by_events(refusal: &RelayRejection) -> bool {
     matches!((refusal.status, refusal.code.as_str()), (413, _) | (400, "invalid-json" | "invalid-event"))
 }
 
 /// Returns a question with its own time as `expires_at` if it is over, so that no consumer shows it as open even for a
 /// moment. It is over if one of the `later` events closes it, or if it expects an answer through the relay: the
 /// listener publishes those itself while they can be answered.
-fn with_past_deadline(event: &str, later: &[String]) -> Option<String> {
-    let root = value_at(event, 0).filter(|root| text_of(*root, "type").as_deref() == Some("attention.requested"))?;
-    let (data, id) = (root.member("data")?, text_of(root, "id")?);
-    let closes = |later: &String| value_at(later, 0).and_then(|later| text_of(later, "subject")).as_ref() == Some(&id);
+fn expire_if_closed(event: &str, later: &[String]) -> Option<String> {
+    let root =
+        value_at(event, 0).filter(|root| read_text_member(*root, "type").as_deref() == Some("attention.requested"))?;
+    let (data, id) = (root.member("data")?, read_text_member(root, "id")?);
+    let closes =
+        |later: &String| value_at(later, 0).and_then(|later| read_text_member(later, "subject")).as_ref() == Some(&id);
     if data.member("expires_at").is_none() && !later.iter().any(closes) {
         return None;
     }
@@ -179,8 +181,8 @@ fn with_past_deadline(event: &str, later: &[String]) -> Option<String> {
     for member in data.members().filter(|member| !["expires_at", "needs_hold"].contains(&member.name)) {
         expired.raw(member.name, member.value.text.as_bytes());
     }
-    expired.string("expires_at", &text_of(root, "time")?);
+    expired.string("expires_at", &read_text_member(root, "time")?);
     let mut event = event.to_owned();
-    event.replace_range(data.range(), &json(expired));
+    event.replace_range(data.range(), &finish_json(expired));
     Some(event)
 }

@@ -18,21 +18,21 @@ pub(super) fn state_directory(name: &str) -> HookResult<PathBuf> {
 }
 
 /// Opens a file for reading and writing. A new file is private.
-pub(super) fn open(path: &Path) -> io::Result<File> {
+pub(super) fn open_private(path: &Path) -> io::Result<File> {
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
     opened.map_err(|error| io::Error::other(format!("cannot open {}: {error}", path.display())))
 }
 
 /// Opens a file and waits for its lock.
 pub(super) fn lock(path: &Path) -> io::Result<File> {
-    let file = open(path)?;
+    let file = open_private(path)?;
     file.lock()?;
     Ok(file)
 }
 
 /// Opens and locks a file, or returns `None` if another process holds its lock.
 pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
-    let file = open(path)?;
+    let file = open_private(path)?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),

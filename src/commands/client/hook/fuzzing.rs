@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use super::content::{ContentPolicy, digest};
-use super::mapping::{self, DraftEvent, HookInput};
+use super::event_mapping::{self, DraftEvent, HookInput};
 use super::redaction::TextKind;
-use super::terminal_question::question_of;
+use super::terminal_question::question_from_hook;
 use crate::base::text;
-use crate::commands::client::compose;
+use crate::commands::client::event_builder;
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::relay::event::{Capture, Fingerprinter, Parser};
@@ -45,7 +45,8 @@ fn check_masking(text: &str, choice: usize) {
     let unknown = UNKNOWN_SECRETS[choice % 4];
     for (level, secret) in [(Capture::Full, TOKEN), (Capture::Redacted, TOKEN), (Capture::Redacted, unknown)] {
         let (policy, text) = (ContentPolicy::with_token(level, TOKEN), text.replace('¤', secret));
-        let shown = policy.events().text_within(&text, kind, bytes_max).expect("the level shows text").text;
+        let shown =
+            policy.event_filter().filter_and_truncate(&text, kind, bytes_max).expect("the level shows text").text;
         assert!(!shown.contains(CANARY), "as {kind:?} at {level:?}, {text:?} became {shown:?}");
         // The note on truncation takes the rest.
         assert!(shown.len() <= bytes_max + 40);
@@ -64,16 +65,16 @@ fn check_payload(text: &str, root: Value<'_>, choice: usize) {
     });
     let payload = format!("{{ {} }}", members.collect::<Vec<_>>().join(" , "));
     let filled = scan(payload.as_bytes()).expect("the payload is still JSON").root;
-    let Ok(input) = HookInput::new(&command(agent), filled) else { return };
+    let Ok(input) = HookInput::new(&hook_command(agent), filled) else { return };
     assert_eq!(digest(filled) == digest(root), !payload.contains(secret), "the digest must depend only on the content");
     // The hook would look for a Git repository in an absolute directory.
-    if input.text("cwd").is_some_and(|directory| directory.starts_with('/')) {
+    if input.text_member("cwd").is_some_and(|directory| directory.starts_with('/')) {
         return;
     }
     let policy = ContentPolicy::with_token(level, TOKEN);
-    let question = question_of(&input, &policy).map(|question| question.event);
-    let Some(draft) = question.or_else(|| mapping::event(&input, &policy)) else { return };
-    let event = complete(&input, &draft);
+    let question = question_from_hook(&input, &policy).map(|question| question.event);
+    let Some(draft) = question.or_else(|| event_mapping::map_hook_to_event(&input, &policy)) else { return };
+    let event = add_envelope(&input, &draft);
     assert!(!event.contains(CANARY), "a secret was published: {event}");
     assert!(!event.contains('\n'), "the backlog has one event per line");
     if let Err(error) = Parser::new(Fingerprinter::new()).parse(event.as_bytes()) {
@@ -82,11 +83,12 @@ fn check_payload(text: &str, root: Value<'_>, choice: usize) {
 }
 
 /// Adds the envelope that the hook would take from the session's file.
-fn complete(input: &HookInput<'_>, draft: &DraftEvent) -> String {
-    let mut event = compose::begin_with_id("e1", &draft.kind, compose::GENERIC_SOURCE, input.agent.name());
+fn add_envelope(input: &HookInput<'_>, draft: &DraftEvent) -> String {
+    let mut event =
+        event_builder::begin_event_with_id("e1", &draft.kind, event_builder::GENERIC_SOURCE, input.agent.name());
     if !draft.kind.starts_with("agent.") {
         event.string("session", &input.session);
-        event.optional("run", input.turn().as_deref());
+        event.optional("run", input.turn_id().as_deref());
         event.number("seq", 0);
     }
     event.optional("subject", draft.subject.as_deref());
@@ -94,10 +96,10 @@ fn complete(input: &HookInput<'_>, draft: &DraftEvent) -> String {
     if draft.capture != "none" {
         event.raw("data", draft.data.as_bytes());
     }
-    mapping::json(event)
+    event_mapping::finish_json(event)
 }
 
-fn command(agent: CodingAgent) -> HookCommand {
+fn hook_command(agent: CodingAgent) -> HookCommand {
     HookCommand {
         action: HookAction::Publish,
         agent,

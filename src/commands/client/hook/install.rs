@@ -3,13 +3,13 @@
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use super::probe::{self, TokenVerdict};
 use super::settings_file::{HookSettingsFile, page_address};
+use super::token_probe::{self, TokenVerdict};
 use super::{HookResult, agents, listener};
 use crate::commands::client::installation::{Installation, new_token, read_token, stable_program_path};
-use crate::commands::client::notice;
-use crate::commands::client::user_files::{replace, shell_path};
-use crate::commands::terminal::printable;
+use crate::commands::client::print_notice;
+use crate::commands::client::user_files::{replace_atomically, shell_quote_path};
+use crate::commands::terminal::escape_unprintable;
 use crate::ops::auth::Token;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::ops::relay_url::RelayUrl;
@@ -17,9 +17,9 @@ use crate::ops::relay_url::RelayUrl;
 /// Adds the hooks, and prints the next steps.
 pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> {
     let token = TokenFile::choose(command.agent, config)?;
-    let token_path = shell_path(&token.path)?;
+    let token_path = shell_quote_path(&token.path)?;
     let file = HookSettingsFile::read(command.agent, command.settings.clone())?;
-    let installed = file.with_hooks(&stable_program_path()?, &token.path, |_| Ok(command.clone()))?;
+    let installed = file.text_with_hooks(&stable_program_path()?, &token.path, |_| Ok(command.clone()))?;
     let is_accepted = !command.skips_check && check_token(command, config, &token)?;
     token.write()?;
     let (path, is_changed) = (&file.path, file.write(installed.as_deref())?);
@@ -48,28 +48,28 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
         lines.push("To see prompts and commands on the page too, run this again with --capture redacted.".to_owned());
     }
     lines.push(format!("To undo:  aep-relay hook uninstall {}", command.agent.name()));
-    Ok(lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", printable(line)))?)
+    Ok(lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(line)))?)
 }
 
 /// Returns whether the relay lets the token publish. Fails if the relay refuses a token that the user has given.
 fn check_token(command: &HookCommand, config: &Config, file: &TokenFile) -> HookResult<bool> {
     let token = config.token.clone().or_else(|| file.token());
     let url = &command.url;
-    match probe::check_token(command, config, token.as_ref(), listener::hello(command.agent, "install"))? {
+    match token_probe::check_token(command, config, token.as_ref(), listener::hello_frame(command.agent, "install"))? {
         TokenVerdict::Accepted(limitations) => {
-            limitations.iter().for_each(|limitation| notice(&format!("warning: {limitation}")));
+            limitations.iter().for_each(|limitation| print_notice(&format!("warning: {limitation}")));
             return Ok(true);
         }
         TokenVerdict::Refused(reason) if config.token.is_some() => {
             return Err(format!("{url} {reason}. Nothing was installed; --no-check skips this check").into());
         }
         // Without a given token, the next step is to start a relay with the default token file.
-        TokenVerdict::Refused(_) => notice(&format!(
+        TokenVerdict::Refused(_) => print_notice(&format!(
             "warning: {url} refuses the token in {}, so the hooks cannot publish yet. Restart the relay with that \
              file, or run this again with the relay's token in --token-file or AEP_TOKEN",
             file.path.display()
         )),
-        TokenVerdict::Unknown(reason) => notice(&format!("the token was not checked: {reason}")),
+        TokenVerdict::Unknown(reason) => print_notice(&format!("the token was not checked: {reason}")),
     }
     Ok(false)
 }
@@ -77,10 +77,10 @@ fn check_token(command: &HookCommand, config: &Config, file: &TokenFile) -> Hook
 /// Removes the hooks. The token file stays, because a relay or another agent may use it.
 pub(super) fn uninstall(command: &HookCommand) -> HookResult<()> {
     let file = HookSettingsFile::read(command.agent, command.settings.clone())?;
-    let (path, is_changed) = (&file.path, file.write(file.without_hooks()?.as_deref())?);
+    let (path, is_changed) = (&file.path, file.write(file.text_without_hooks()?.as_deref())?);
     let outcome = if is_changed { "Removed the hooks from" } else { "There are no aep-relay hooks in" };
     let mut lines = [format!("{outcome} {}.", path.display())].into_iter().chain(file.wrapper_note()?);
-    Ok(lines.try_for_each(|line| writeln!(io::stdout(), "{}", printable(&line)))?)
+    Ok(lines.try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(&line)))?)
 }
 
 /// The file from which the hooks read their token.
@@ -112,7 +112,7 @@ impl TokenFile {
 
     fn write(&self) -> Result<(), String> {
         let Some(token) = &self.content else { return Ok(()) };
-        replace(&self.path, &format!("{token}\n"), None)
+        replace_atomically(&self.path, &format!("{token}\n"), None)
             .map_err(|error| format!("cannot write the token to {}: {error}", self.path.display()))
     }
 }

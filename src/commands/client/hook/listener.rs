@@ -14,13 +14,13 @@ use std::os::fd::AsFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::answer_wait::{STOPPED, poll_interval};
 use super::content::ContentPolicy;
 use super::delivery::BacklogDelivery;
-use super::mapping::{DraftEvent, json, text_of};
+use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::waiting::{STOPPED, poll_interval};
 use super::{HookResult, answer, watchdog};
-use crate::commands::client::error::{LinkError, RelayRefusal, is_timeout};
+use crate::commands::client::error::{LinkError, RelayRejection, is_timeout};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
 use crate::ops::clock::now_ms;
@@ -51,7 +51,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     let mut listener = AnswerListener {
         command,
         files: &files,
-        link: RelayLink::configured(&command.url, config),
+        link: RelayLink::from_config(&command.url, config),
         policy: ContentPolicy::new(command, config),
         questions: HashMap::new(),
         commands: VecDeque::new(),
@@ -82,7 +82,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             if open.is_shared { is_final } else { is_over || open.stage == QuestionStage::Queued }
         };
         let waiting = session.questions().iter().filter(|open| open.awaits_answer());
-        let failed = waiting.filter(|open| is_lost(open) || listener.end_of(open).is_some());
+        let failed = waiting.filter(|open| is_lost(open) || listener.reason_to_close(open).is_some());
         for id in failed.map(|open| open.id.clone()).collect::<Vec<_>>() {
             session.close_question(&id, &QuestionEnd::Unreachable(&error.to_string()));
         }
@@ -98,11 +98,11 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?;
     drop(session);
     // After an outage the agent waits at its prompt, so no later hook would report that.
-    listener.delivery().drain()
+    listener.backlog_delivery().drain()
 }
 
 /// Returns the first frame of a connection that receives answers.
-pub(super) fn hello(agent: CodingAgent, instance: &str) -> String {
+pub(super) fn hello_frame(agent: CodingAgent, instance: &str) -> String {
     format!(
         r#"{{"type":"hello","versions":["0.1"],"role":"emitter",
             "identity":{{"agent":"{}","instance":"hook-{instance}"}},
@@ -143,13 +143,13 @@ struct AnswerListener<'a> {
 }
 
 impl AnswerListener<'_> {
-    fn delivery(&self) -> BacklogDelivery<'_> {
+    fn backlog_delivery(&self) -> BacklogDelivery<'_> {
         BacklogDelivery { backlog: self.files.backlog(), link: &self.link, command: self.command, policy: &self.policy }
     }
 
     /// Connects, serves until no question is open, and closes the connection.
     fn serve(&mut self) -> HookResult<()> {
-        let mut socket = self.link.socket_with(&hello(self.command.agent, &self.files.key))?;
+        let mut socket = self.link.open_websocket_with_hello(&hello_frame(self.command.agent, &self.files.key))?;
         let accepts_answers = self.accepts_answers();
         // Publishing the questions again claims the session, and restores them if the relay has lost them.
         let mut repeated: Vec<String> = self.questions.keys().cloned().collect();
@@ -159,7 +159,8 @@ impl AnswerListener<'_> {
         loop {
             let session = self.files.lock(false)?;
             let mut open = session.questions().iter().filter(|open| open.awaits_answer());
-            let has_changes = open.any(|open| open.stage == QuestionStage::Queued || self.end_of(open).is_some());
+            let has_changes =
+                open.any(|open| open.stage == QuestionStage::Queued || self.reason_to_close(open).is_some());
             let is_idle = is_idle(&session);
             drop(session);
             if has_changes || !self.commands.is_empty() {
@@ -182,25 +183,30 @@ impl AnswerListener<'_> {
         repeated: &[String],
     ) -> HookResult<()> {
         let (files, timeout) = (self.files, self.command.timeout);
-        let sender = files.backlog().sender_within(&files.session, timeout)?;
+        let sender = files.backlog().lock_sending_with_timeout(&files.session, timeout)?;
         // A large backlog takes longer than a hook may, so a new question is published only if it is open afterwards.
         if files.lock(false)?.questions().iter().any(|open| open.stage == QuestionStage::Queued) {
-            self.delivery().send(&sender, &files.backlog().events(&files.session).unwrap_or_default(), timeout)?;
+            self.backlog_delivery().send(
+                &sender,
+                &files.backlog().session_events(&files.session).unwrap_or_default(),
+                timeout,
+            )?;
         }
         let mut session = files.lock(false)?;
         // Questions must work without a usable backlog. The hooks report what is wrong with it.
-        let earlier = files.backlog().events(&files.session).unwrap_or_default();
+        let earlier = files.backlog().session_events(&files.session).unwrap_or_default();
         let open = repeated.iter().filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
         let mut events: Vec<String> = open.filter_map(|id| Some(self.questions.get(id)?.event.clone())).collect();
         let published = self.update_questions(&mut session, accepts_answers);
         let _unconfirmed: Vec<_> = published.iter().map(|id| files.lock_confirmation(id)).collect::<io::Result<_>>()?;
         while let Some(command) = self.commands.pop_front() {
-            events.extend(self.handle(&mut session, &command));
+            events.extend(self.handle_command(&mut session, &command));
         }
         let new = session.save()?.events;
         drop(session);
         events.extend_from_slice(&new);
-        let sent = self.delivery().send(&sender, &earlier, timeout).and_then(|_| Ok(self.send(socket, &events)?));
+        let sent =
+            self.backlog_delivery().send(&sender, &earlier, timeout).and_then(|_| Ok(self.send(socket, &events)?));
         if let Err(error) = sent {
             let mut session = files.lock(false)?;
             for id in &published {
@@ -222,14 +228,14 @@ impl AnswerListener<'_> {
 
     /// Returns false if the relay has no token, which disables commands. Such a relay shows its state to anyone.
     fn accepts_answers(&self) -> bool {
-        let is_open = self.link.anonymous().get("/healthz").is_ok_and(|health| health.contains("\"connections\""));
+        let is_open = self.link.without_token().get("/healthz").is_ok_and(|health| health.contains("\"connections\""));
         let connections = if is_open { self.link.get("/connections").unwrap_or_default() } else { String::new() };
         let control = value_at(&connections, 0).and_then(|root| root.member("relay")?.member("control"));
         control.is_none_or(|control| control.kind != Kind::False)
     }
 
     /// Returns why a question that awaits an answer must be closed, if it must.
-    fn end_of(&self, open: &OpenQuestion) -> Option<QuestionEnd<'static>> {
+    fn reason_to_close(&self, open: &OpenQuestion) -> Option<QuestionEnd<'static>> {
         const TOO_SLOW: &str = "the relay was too slow";
         if open.stage == QuestionStage::Queued {
             return (!self.files.is_waiting(&open.id)).then_some(QuestionEnd::Unreachable(TOO_SLOW));
@@ -251,7 +257,7 @@ impl AnswerListener<'_> {
     /// Closes the questions that are over. Publishes queued ones, and returns their ids.
     fn update_questions(&mut self, session: &mut LockedSession<'_>, accepts_answers: bool) -> Vec<String> {
         let open = session.questions().iter().filter(|open| open.awaits_answer());
-        let open: Vec<_> = open.map(|open| (open.id.clone(), open.stage, self.end_of(open))).collect();
+        let open: Vec<_> = open.map(|open| (open.id.clone(), open.stage, self.reason_to_close(open))).collect();
         self.questions.retain(|id, _| open.iter().any(|(open, ..)| open == id));
         let mut published = Vec::new();
         for (id, stage, end) in open {
@@ -276,27 +282,27 @@ impl AnswerListener<'_> {
     }
 
     /// Accepts or rejects a command. For a retried command, returns the earlier acknowledgement instead.
-    fn handle(&mut self, session: &mut LockedSession<'_>, command: &str) -> Option<String> {
+    fn handle_command(&mut self, session: &mut LockedSession<'_>, command: &str) -> Option<String> {
         let command = value_at(command.trim_start(), 0)?;
-        let key = [text_of(command, "source")?, text_of(command, "id")?];
+        let key = [read_text_member(command, "source")?, read_text_member(command, "id")?];
         if let Some((_, ack)) = self.acks.iter().find(|(known, _)| *known == key) {
             return Some(ack.clone());
         }
-        let filter = self.policy.questions();
-        let verdict = self.validate(session, command);
+        let filter = self.policy.question_filter();
+        let verdict = self.validate_command(session, command);
         let mut data = ObjectWriter::default();
         if let Err(detail) = &verdict {
             data.string("reason", "invalid");
-            data.optional("detail", filter.text(detail).as_deref());
+            data.optional("detail", filter.filter_text(detail).as_deref());
         }
         let kind = if verdict.is_ok() { "control.accepted" } else { "control.rejected" };
-        let (_, ack) =
-            session.emit(&DraftEvent { cause: Some(key[1].clone()), ..DraftEvent::new(kind, filter, json(data)) });
+        let (_, ack) = session
+            .emit(&DraftEvent { cause: Some(key[1].clone()), ..DraftEvent::new(kind, filter, finish_json(data)) });
         match verdict {
             Ok((id, Some(answer))) => {
                 session.close_question(&id, &QuestionEnd::Answered(&answer.recorded, Some(&key[1])));
                 if answer.is_denial {
-                    session.deny_call(&id, self.policy.events());
+                    session.deny_call(&id, self.policy.event_filter());
                 }
                 session.question_mut(&id)?.answer = Some(answer.applied);
             }
@@ -310,12 +316,13 @@ impl AnswerListener<'_> {
 
     /// Returns the id of the question that a command is about, and the answer. A hold has no answer, whatever
     /// its payload says, so that a grant can allow holds alone.
-    fn validate(
+    fn validate_command(
         &self,
         session: &LockedSession<'_>,
         command: Value<'_>,
     ) -> Result<(String, Option<answer::ValidAnswer>), String> {
-        let id = text_of(command, "subject").or_else(|| text_of(command, "cause")).unwrap_or_default();
+        let id =
+            read_text_member(command, "subject").or_else(|| read_text_member(command, "cause")).unwrap_or_default();
         let is_open = session.question(&id).is_some_and(|open| open.stage == QuestionStage::Published);
         let question = self
             .questions
@@ -326,7 +333,7 @@ impl AnswerListener<'_> {
             return Ok((id, None));
         }
         let given = command.member("data").and_then(|data| data.member("answer")).ok_or("data.answer is missing")?;
-        Ok((id, Some(answer::validate(&question.payload, given, self.policy.questions())?)))
+        Ok((id, Some(answer::validate(&question.payload, given, self.policy.question_filter())?)))
     }
 
     /// Publishes events, and waits until the relay has buffered them.
@@ -347,9 +354,9 @@ impl AnswerListener<'_> {
 
     /// Handles a message from the relay, queueing it if it is an answer. Returns whether it is a `pong`.
     fn receive(&mut self, message: &str) -> Result<bool, LinkError> {
-        match value_at(message.trim_start(), 0).and_then(|message| text_of(message, "type")).as_deref() {
+        match value_at(message.trim_start(), 0).and_then(|message| read_text_member(message, "type")).as_deref() {
             Some("pong") => return Ok(true),
-            Some("error") => return Err(LinkError::Refused(RelayRefusal::read(0, message))),
+            Some("error") => return Err(LinkError::Refused(RelayRejection::parse(0, message))),
             Some("control.attention.respond") => self.commands.push_back(message.to_owned()),
             _ => {}
         }

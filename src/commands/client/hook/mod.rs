@@ -1,10 +1,10 @@
 //! `aep-relay hook`: publishes a coding agent's hooks as events, and returns the answers to its questions.
 //!
 //! The agent starts one process per hook, so the processes of a session share a locked file (`session.rs`).
-//! `mapping.rs` and `question.rs` turn a hook into an event; `content.rs` and `redaction.rs` decide what it reveals.
+//! `event_mapping.rs` and `question.rs` turn a hook into an event; `content.rs` and `redaction.rs` decide what it reveals.
 //! Events wait in `backlog.rs` until `delivery.rs` has sent them. A relay routes a session's commands to one connection
 //! only, so one background process (`listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the
-//! agent's settings, after `probe.rs` has tried the token. `agents.rs` holds what differs between agents.
+//! agent's settings, after `token_probe.rs` has tried the token. `agents.rs` holds what differs between agents.
 //! `routing.rs` decides where a question is asked, from the input that `presence.rs` sees. `shared_question.rs` lets
 //! Codex ask in both places. `monitor.rs` ends the sessions of agents that were killed.
 //!
@@ -14,20 +14,20 @@
 
 pub(super) mod agents;
 mod answer;
+mod answer_wait;
 mod backlog;
 mod codex_daemon;
 mod content;
 mod delivery;
+mod event_mapping;
 mod files;
 #[cfg(fuzzing)]
 pub(in crate::commands) mod fuzzing;
 mod install;
 mod listener;
-mod mapping;
 mod monitor;
 mod origin;
 mod presence;
-mod probe;
 mod process;
 mod question;
 mod redaction;
@@ -37,30 +37,30 @@ mod settings;
 pub(super) mod settings_file;
 mod shared_question;
 mod terminal_question;
+mod token_probe;
 mod transcript;
-mod waiting;
 mod watchdog;
 
 use std::error::Error;
 use std::io::{self, Read, Write};
 use std::{env, panic};
 
-use super::error::{LinkError, RelayRefusal};
+use super::error::{LinkError, RelayRejection};
 use super::link::RelayLink;
-use super::notice;
-use super::show::format_duration;
+use super::output::format_duration;
+use super::print_notice;
 use super::user_files::user_directory;
 use crate::base::text;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
 use crate::wire::json::scan;
-use backlog::{EventBacklog, session_of};
+use answer_wait::{left_to_terminal_error, wait_for_answer};
+use backlog::{EventBacklog, event_session};
 use content::ContentPolicy;
 use delivery::BacklogDelivery;
-use mapping::HookInput;
+use event_mapping::HookInput;
 use routing::QuestionRoute;
 use session::{QuestionEnd, SavedEvents, SessionFiles};
-use waiting::{in_terminal, wait_for_answer};
-use watchdog::{HookWatchdog, give_up};
+use watchdog::{HookWatchdog, log_and_exit};
 
 /// A larger input is not published.
 const INPUT_BYTES_MAX: u64 = 128 << 20;
@@ -68,7 +68,7 @@ const INPUT_BYTES_MAX: u64 = 128 << 20;
 type HookResult<T> = Result<T, Box<dyn Error>>;
 
 /// Returns whether an agent may have started this process as its hook.
-pub(in crate::commands) fn is_invoked() -> bool {
+pub(in crate::commands) fn is_invoked_as_hook() -> bool {
     is_agent_hook(env::args_os())
 }
 
@@ -81,14 +81,14 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
         HookAction::Monitor(session) => monitor::run(command, config, session)?,
         HookAction::ShareQuestion => shared_question::run(command, config)?,
         HookAction::SendBacklog => {
-            let link = RelayLink::configured(&command.url, config);
+            let link = RelayLink::from_config(&command.url, config);
             let (backlog, policy) = (EventBacklog::new(command)?, ContentPolicy::new(command, config));
             BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.drain()?;
         }
         HookAction::Publish => {
-            panic::set_hook(Box::new(|panic| give_up(&format!("internal error: {panic}"))));
+            panic::set_hook(Box::new(|panic| log_and_exit(&format!("internal error: {panic}"))));
             if let Err(error) = publish(command, config) {
-                give_up(&error.to_string());
+                log_and_exit(&error.to_string());
             }
         }
     }
@@ -105,36 +105,41 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let mut input = HookInput::new(command, root)?;
     let files = SessionFiles::new(command, &input.session)?;
     if input.is_codex_patch() {
-        input.directory = files.lock(false)?.directory_of_call(&input).or(input.directory.take());
+        input.directory = files.lock(false)?.call_working_directory(&input).or(input.directory.take());
     }
     let policy = ContentPolicy::new(command, config);
     // Digests and redaction can take a while, so they are done before other hooks are locked out.
     let needs_person = !transcript::is_reviewed_automatically(&input);
-    let question = needs_person.then(|| terminal_question::question_of(&input, &policy)).flatten();
+    let question = needs_person.then(|| terminal_question::question_from_hook(&input, &policy)).flatten();
     // A tool that asks a question is a tool call too.
-    let event = if question.is_none() || input.name == "PreToolUse" { mapping::event(&input, &policy) } else { None };
-    let question = question.map(|mut question| (routing::route(command, &input, &mut question, &files), question));
-    let processes = monitor::processes_of(&input);
-    let link = RelayLink::configured(&command.url, config);
+    let event = if question.is_none() || input.name == "PreToolUse" {
+        event_mapping::map_hook_to_event(&input, &policy)
+    } else {
+        None
+    };
+    let question =
+        question.map(|mut question| (routing::choose_route(command, &input, &mut question, &files), question));
+    let processes = monitor::processes_to_monitor(&input);
+    let link = RelayLink::from_config(&command.url, config);
     if input.name == "SessionStart" {
         files.remove_old_sessions();
     }
 
     let mut session = files.lock(input.starts_new_session())?;
     if files.backlog().must_be_repaired_first() {
-        session.repair_backlog(policy.events());
+        session.repair_backlog(policy.event_filter());
     }
-    session.close_settled_questions(&input);
+    session.close_obsolete_questions(&input);
     if matches!(input.name.as_str(), "UserPromptSubmit" | "SessionEnd") {
-        session.end_failed_runs(policy.events());
+        session.end_failed_runs(policy.event_filter());
     }
     if let Some(event) = event {
-        session.record(&input, event);
+        session.record_hook_event(&input, event);
     }
     if let Some(processes) = processes {
         session.set_processes(processes);
         if let Err(error) = monitor::start(&files) {
-            notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
+            print_notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
         }
     }
     let is_question = question.is_some();
@@ -143,11 +148,11 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
         Some((QuestionRoute::Terminal(reason), question)) => {
             session.ask_in_terminal(&input, &question, reason);
             if matches!(input.name.as_str(), "PermissionRequest" | "Elicitation") {
-                outcome = Err(in_terminal(reason));
+                outcome = Err(left_to_terminal_error(reason));
             }
         }
         Some((QuestionRoute::Relay(absence), question)) => {
-            let id = session.queue(&input, &question, command.wait);
+            let id = session.queue_question(&input, &question, command.wait);
             waiting = Some((files.mark_waiting(&id)?, id, absence));
             listener::start(&files, &input.session)?;
         }
@@ -156,7 +161,7 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let mut saved = session.save()?;
     drop(session);
     watchdog.hand_over_backlog_on_timeout();
-    let send_events = |saved: &SavedEvents| send(command, &link, &files, saved, &policy);
+    let send_events = |saved: &SavedEvents| send_backlog_and_own_events(command, &link, &files, saved, &policy);
     let Some((_mark, id, mut absence)) = waiting else {
         let sent = send_events(&saved);
         // No later hook comes while the agent waits at its prompt.
@@ -174,20 +179,20 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let answer = wait_for_answer(&files, &id, end_on_return, &mut saved, || {
         was_published = true;
         let reason = "no answer arrived in time, so the agent asks in its terminal";
-        watchdog.allow(command.wait + command.timeout, reason.to_owned());
+        watchdog.reset_timeout(command.wait + command.timeout, reason.to_owned());
     });
     // Sending waits for the listener, so the end of the question reaches the relay before the agent continues.
     let answer = match answer {
         Ok(answer) => answer,
         Err(error) => {
-            notice(&format!("hook: {error}"));
+            print_notice(&format!("hook: {error}"));
             if was_published {
-                watchdog.allow(command.timeout, slow);
+                watchdog.reset_timeout(command.timeout, slow);
             }
             return send_events(&saved);
         }
     };
-    let decision = answer::decision(&input, &answer)?;
+    let decision = answer::decision_json(&input, &answer)?;
     // The watchdog must not interrupt the output.
     drop(watchdog);
     writeln!(io::stdout(), "{decision}")?;
@@ -207,7 +212,7 @@ fn read_input() -> HookResult<String> {
 
 /// Publishes the session's backlog, and then the hook's own events if they could not be stored in it. Leaves the events
 /// of other sessions to a background process.
-fn send(
+fn send_backlog_and_own_events(
     command: &HookCommand,
     link: &RelayLink,
     files: &SessionFiles,
@@ -218,26 +223,26 @@ fn send(
     let delivery = BacklogDelivery { backlog, link, command, policy };
     let own = saved.events.last().filter(|_| saved.is_stored);
     // `agent.idle` has no session.
-    let session = own.map_or_else(|| files.session.clone(), |event| session_of(event));
+    let session = own.map_or_else(|| files.session.clone(), |event| event_session(event));
     let mut sent = delivery.send_session(&session, own);
     if !saved.is_stored {
         link.publish(saved.events.join("\n").as_bytes(), "application/x-ndjson")?;
     }
     // The file is now usually small or gone, so checking all of it is cheap.
     if sent.is_ok() && backlog.has_damaged_lines() {
-        files.lock(false)?.repair_backlog(policy.events());
+        files.lock(false)?.repair_backlog(policy.event_filter());
         sent = delivery.send_session(&files.session, None);
     }
     let claim = |was_accepted| backlog.claim_handover(&session, was_accepted).unwrap_or(false);
     let hands_over = match sent.as_ref().map_err(|error| error.downcast_ref()) {
         Ok(()) => claim(true),
         // Unlike an outage or an unknown token, this refusal may concern only one session.
-        Err(Some(LinkError::Refused(RelayRefusal { status: 403, .. }))) => claim(false),
-        Err(Some(LinkError::Refused(RelayRefusal { status: 429, .. }))) => true,
+        Err(Some(LinkError::Refused(RelayRejection { status: 403, .. }))) => claim(false),
+        Err(Some(LinkError::Refused(RelayRejection { status: 429, .. }))) => true,
         Err(_) => false,
     };
     if hands_over {
         watchdog::send_backlog_in_background();
     }
-    Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.name()))?)
+    Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.display_path()))?)
 }

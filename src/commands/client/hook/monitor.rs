@@ -1,6 +1,6 @@
 //! The background process that reports the ends for which an agent runs no hook.
 //!
-//! A closed terminal kills an agent without a `SessionEnd`, and a failed turn of Codex has no `Stop`. So each session
+//! A closed terminal kills an agent without a `SessionEnd`, and a failed turn of Codex has no `EarlyExit`. So each session
 //! has a monitor from its first prompt to its end. A reboot kills monitors too, so a new monitor first ends the
 //! sessions that have lost both their agent and their monitor.
 //!
@@ -13,7 +13,7 @@ use std::{io, thread};
 
 use super::content::ContentPolicy;
 use super::delivery::BacklogDelivery;
-use super::mapping::HookInput;
+use super::event_mapping::HookInput;
 use super::presence::AgentTerminals;
 use super::process::{AgentProcess, KnownClient, SessionProcesses};
 use super::session::{LockedSession, SessionFiles};
@@ -23,8 +23,8 @@ use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
 
 /// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes.
-pub(super) fn processes_of(input: &HookInput<'_>) -> Option<SessionProcesses> {
-    if !matches!(input.name.as_str(), "SessionStart" | "UserPromptSubmit") || !input.subagent().is_empty() {
+pub(super) fn processes_to_monitor(input: &HookInput<'_>) -> Option<SessionProcesses> {
+    if !matches!(input.name.as_str(), "SessionStart" | "UserPromptSubmit") || !input.subagent_id().is_empty() {
         return None;
     }
     AgentProcess::find(input).map(AgentProcess::into_session_processes)
@@ -40,7 +40,7 @@ pub(super) fn start(files: &SessionFiles) -> io::Result<()> {
 /// Monitors a session until it has ended.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
     let files = SessionFiles::new(command, session)?;
-    let (link, policy) = (RelayLink::configured(&command.url, config), ContentPolicy::new(command, config));
+    let (link, policy) = (RelayLink::from_config(&command.url, config), ContentPolicy::new(command, config));
     let delivery = BacklogDelivery { backlog: files.backlog(), link: &link, command, policy: &policy };
     // Other systems start `ps` for each check.
     let interval = Duration::from_secs(if is_linux() { 1 } else { 3 });
@@ -55,12 +55,12 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         loop {
             thread::sleep(interval);
             let mut session = files.lock(false)?;
-            session.end_failed_runs(policy.events());
+            session.end_failed_runs(policy.event_filter());
             report_presence(&mut session, &mut desk, command);
             // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
-            let is_gone = is_gone(&session, &mut client);
+            let is_gone = is_session_abandoned(&session, &mut client);
             if is_gone && was_gone {
-                session.end_without_hook(policy.events());
+                session.end_without_hook(policy.event_filter());
             }
             was_gone = is_gone;
             if save_events(&mut session)? {
@@ -75,20 +75,22 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
 }
 
 /// What the monitor keeps between its checks while a question is open.
-struct DeskWatch {
+struct PresenceWatch {
     terminals: AgentTerminals,
     children: Vec<u32>,
 }
 
 /// Reports whether the user has reacted to the open questions.
-fn report_presence(session: &mut LockedSession<'_>, desk: &mut Option<DeskWatch>, command: &HookCommand) {
+fn report_presence(session: &mut LockedSession<'_>, desk: &mut Option<PresenceWatch>, command: &HookCommand) {
     let Some(processes) = session.processes().filter(|_| session.watches_presence()) else {
         *desk = None;
         return;
     };
-    let desk = desk
-        .get_or_insert_with(|| DeskWatch { terminals: AgentTerminals::of_session(processes), children: Vec::new() });
-    if let Some(last_input) = desk.terminals.last_input() {
+    let desk = desk.get_or_insert_with(|| PresenceWatch {
+        terminals: AgentTerminals::for_session(processes),
+        children: Vec::new(),
+    });
+    if let Some(last_input) = desk.terminals.last_input_time() {
         session.report_presence(last_input, command.away_after, &mut desk.children);
     }
 }
@@ -101,7 +103,7 @@ fn save_events(session: &mut LockedSession<'_>) -> io::Result<bool> {
 
 /// Returns whether a session has lost its agent, or waits for an answer that no terminal can give. Codex's daemon
 /// continues a turn without a terminal, and runs `SessionEnd` itself once a session without one is idle.
-fn is_gone(session: &LockedSession<'_>, client: &mut KnownClient) -> bool {
+fn is_session_abandoned(session: &LockedSession<'_>, client: &mut KnownClient) -> bool {
     session.processes().is_some_and(|processes| {
         processes.has_agent_exited() || (session.awaits_answer() && processes.have_clients_exited(client))
     })
@@ -113,8 +115,8 @@ fn end_lost_sessions(command: &HookCommand, own: &SessionFiles, policy: &Content
     let end = |name: &String| -> HookResult<bool> {
         let files = SessionFiles::new(command, name)?;
         let mut session = files.lock(false)?;
-        if files.lock_monitor()?.is_some() && is_gone(&session, &mut KnownClient::default()) {
-            session.end_without_hook(policy.events());
+        if files.lock_monitor()?.is_some() && is_session_abandoned(&session, &mut KnownClient::default()) {
+            session.end_without_hook(policy.event_filter());
         }
         Ok(save_events(&mut session)?)
     };

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::Path;
 
 use crate::base::text;
-use crate::commands::client::compose::GENERIC_SOURCE;
+use crate::commands::client::event_builder::GENERIC_SOURCE;
 use crate::commands::http::percent_encode;
 use crate::ops::config::HookCommand;
 
@@ -15,7 +15,7 @@ const GIT_FILE_BYTES_MAX: u64 = 4096;
 const COMMIT_DIGITS: usize = 7;
 
 /// Returns the `source` of the hook's events. It names the machine, except at the capture level `none`.
-pub(super) fn source(command: &HookCommand) -> String {
+pub(super) fn event_source(command: &HookCommand) -> String {
     let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
     let machine = command.machine.clone().unwrap_or_else(host_name);
     if machine.is_empty() || command.capture.as_deref() == Some("none") {

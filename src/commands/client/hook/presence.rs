@@ -19,7 +19,7 @@ const PERIOD_SECONDS: u64 = 8;
 
 /// The state of the desk when a question was asked.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct DeskState {
+pub(super) struct PresenceSnapshot {
     /// Input after this time is a reaction to the question.
     pub(super) last_input: SystemTime,
     /// The ids of the agent's child processes. Another child may be the approved command.
@@ -38,24 +38,24 @@ impl AgentTerminals {
         Self { devices, searched: has_clients.then(Instant::now) }
     }
 
-    pub(super) fn of_session(processes: &SessionProcesses) -> Self {
-        Self::new(processes.terminals(), processes.has_clients())
+    pub(super) fn for_session(processes: &SessionProcesses) -> Self {
+        Self::new(processes.terminals(), processes.has_daemon_clients())
     }
 
     /// Returns the time of the latest input, or `None` if there is no terminal.
-    pub(super) fn last_input(&mut self) -> Option<SystemTime> {
+    pub(super) fn last_input_time(&mut self) -> Option<SystemTime> {
         if self.searched.is_some_and(|searched| searched.elapsed() > SEARCH_INTERVAL) {
             *self = Self::new(codex_terminals(), true);
         }
         self.devices.iter().filter_map(|device| access_time(device)).max()
     }
 
-    /// Returns a time that [`Self::last_input`] exceeds as soon as there is more input.
-    pub(super) fn mark(&mut self) -> Option<SystemTime> {
+    /// Returns a time that [`Self::last_input_time`] exceeds as soon as there is more input.
+    pub(super) fn record_input_baseline(&mut self) -> Option<SystemTime> {
         if is_linux() {
-            self.devices.iter().for_each(|device| move_before_current_period(device));
+            self.devices.iter().for_each(|device| backdate_access_time(device));
         }
-        self.last_input()
+        self.last_input_time()
     }
 }
 
@@ -65,7 +65,7 @@ fn access_time(device: &Path) -> Option<SystemTime> {
 
 /// Moves a terminal's access time out of the current period. Otherwise Linux would not record a key that answers a
 /// question soon after the key that sent the prompt.
-fn move_before_current_period(device: &Path) {
+fn backdate_access_time(device: &Path) {
     let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let period_start = seconds(SystemTime::now()) / PERIOD_SECONDS * PERIOD_SECONDS;
     if access_time(device).is_some_and(|time| seconds(time) >= period_start) {

@@ -10,7 +10,7 @@ use std::{fs, iter};
 
 use serde::{Deserialize, Serialize};
 
-use super::mapping::HookInput;
+use super::event_mapping::HookInput;
 use super::{agents, transcript, user_directory};
 use crate::ops::config::CodingAgent;
 use crate::ops::platform::read_proc;
@@ -43,8 +43,8 @@ pub(super) struct KnownClient(Option<ProcessIdentity>);
 impl AgentProcess {
     /// Returns the agent that has started this hook, if it is recognized.
     pub(super) fn find(input: &HookInput<'_>) -> Option<Self> {
-        let parent = table::read(std::os::unix::process::parent_id());
-        let mut ancestors = iter::successors(parent, |child| table::read(child.parent)).take(ANCESTORS_MAX);
+        let parent = table::read_process(std::os::unix::process::parent_id());
+        let mut ancestors = iter::successors(parent, |child| table::read_process(child.parent)).take(ANCESTORS_MAX);
         let process = ancestors.find(|ancestor| runs_agent(&ancestor.arguments, input.agent))?;
         let is_daemon = input.agent == CodingAgent::Codex
             && process.has_argument("app-server")
@@ -54,7 +54,7 @@ impl AgentProcess {
     }
 
     /// Returns whether the agent is `codex exec`, which refuses a command instead of asking its user.
-    pub(super) fn has_no_prompt(&self, input: &HookInput<'_>) -> bool {
+    pub(super) fn is_non_interactive(&self, input: &HookInput<'_>) -> bool {
         // The word can also be a flag's value, or part of a prompt that `ps` has split.
         input.agent == CodingAgent::Codex
             && (self.process.has_argument("exec") || self.process.has_argument("e"))
@@ -67,13 +67,13 @@ impl AgentProcess {
     }
 
     /// Returns whether the agent is Codex's daemon and is used from a terminal.
-    pub(super) const fn has_clients(&self) -> bool {
+    pub(super) const fn has_daemon_clients(&self) -> bool {
         !self.clients.is_empty()
     }
 
     /// Returns the Unix socket of Codex's daemon, if the agent is that daemon and is used from a terminal.
     pub(super) fn daemon_socket(&self) -> Option<PathBuf> {
-        let mut arguments = self.process.arguments.iter().filter(|_| self.has_clients());
+        let mut arguments = self.process.arguments.iter().filter(|_| self.has_daemon_clients());
         let path = arguments.find_map(|argument| argument.trim_start_matches("--listen=").strip_prefix("unix://"))?;
         if path.is_empty() {
             // This path can be too long for a socket's address. It is a link to a shorter one.
@@ -88,7 +88,7 @@ impl AgentProcess {
     }
 
     pub(super) fn into_session_processes(self) -> SessionProcesses {
-        SessionProcesses { has_clients: self.has_clients(), agent: self.process.identity }
+        SessionProcesses { has_clients: self.has_daemon_clients(), agent: self.process.identity }
     }
 }
 
@@ -98,12 +98,12 @@ impl SessionProcesses {
         if self.has_clients {
             return codex_terminals();
         }
-        let agent = table::read(self.agent.pid).filter(|process| process.identity == self.agent);
+        let agent = table::read_process(self.agent.pid).filter(|process| process.identity == self.agent);
         agent.and_then(|process| process.terminal).into_iter().collect()
     }
 
     /// Returns whether the agent is Codex's daemon and was used from a terminal.
-    pub(super) const fn has_clients(&self) -> bool {
+    pub(super) const fn has_daemon_clients(&self) -> bool {
         self.has_clients
     }
 
@@ -162,7 +162,7 @@ pub(super) fn codex_terminals() -> Vec<PathBuf> {
 /// Returns the user's Codex processes that read a terminal and share this hook's daemon.
 fn codex_clients() -> Vec<ProcessEntry> {
     let own_home = codex_home("self");
-    let mut clients = table::in_terminals();
+    let mut clients = table::terminal_processes();
     clients.retain(|client| runs_agent(&client.arguments, CodingAgent::Codex));
     clients.retain(|client| codex_home(&client.identity.pid.to_string()).is_none_or(|home| Some(home) == own_home));
     clients

@@ -9,9 +9,9 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::content::ContentPolicy;
-use super::mapping::{DraftEvent, HookInput, json, prose_of, text_of};
+use super::event_mapping::{DraftEvent, HookInput, finish_json, read_display_text_member, read_text_member};
 use super::origin;
-use super::presence::DeskState;
+use super::presence::PresenceSnapshot;
 use super::redaction::{TextKind, is_patch};
 use crate::commands::client::attributes::{attribute_text, readable_text};
 use crate::ops::config::CodingAgent;
@@ -34,7 +34,7 @@ pub(super) struct AgentQuestion {
     /// Why the question can be answered only in the agent's terminal, if that is so.
     pub(super) terminal_only: Option<&'static str>,
     /// Missing if the agent has no terminal.
-    pub(super) desk: Option<DeskState>,
+    pub(super) desk: Option<PresenceSnapshot>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -65,15 +65,15 @@ pub(super) struct FormChoice {
 
 impl FormChoice {
     fn new(text: &mut QuestionText<'_>, id: String, name: Option<String>, description: Option<String>) -> Self {
-        let mut label = text.label(name, &id).replace('\n', " ");
+        let mut label = text.filter_label(name, &id).replace('\n', " ");
         label.extend(
-            description.and_then(|description| text.description(&description)).map(|shown| format!("\n{shown}")),
+            description.and_then(|description| text.filter_description(&description)).map(|shown| format!("\n{shown}")),
         );
         Self { id, label }
     }
 
     /// Returns whether an answer's text is this choice's name or its whole label.
-    pub(super) fn is_named(&self, answer: &str) -> bool {
+    pub(super) fn matches_answer(&self, answer: &str) -> bool {
         let name = self.label.split_once('\n').map_or(self.label.as_str(), |(name, _)| name);
         name.eq_ignore_ascii_case(&answer.replace('\n', " ")) || self.label.eq_ignore_ascii_case(answer)
     }
@@ -106,44 +106,45 @@ impl From<String> for QuestionPrompt {
 
 impl AgentQuestion {
     /// Returns the question that a hook asks, if it asks one.
-    pub(super) fn of(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Self> {
-        let mut text = QuestionText::new(policy.questions());
+    pub(super) fn from_hook(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Self> {
+        let mut text = QuestionText::new(policy.question_filter());
         match input.name.as_str() {
-            "PermissionRequest" if is_user_question(input) => Some(user_questions(input, text)),
+            "PermissionRequest" if is_user_question(input) => Some(ask_user_question_form(input, text)),
             // A decision cannot carry the user's choices to Qwen Code.
-            "PermissionRequest" if input.agent == CodingAgent::QwenCode && input.tool() == "ask_user_question" => {
-                let question = Self::new(input, &text, "input", Some(input.tool()), None, None);
-                Some(question.in_terminal("only the terminal can answer this tool"))
+            "PermissionRequest" if input.agent == CodingAgent::QwenCode && input.tool_name() == "ask_user_question" => {
+                let question = Self::new(input, &text, "input", Some(input.tool_name()), None, None);
+                Some(question.into_terminal_only("only the terminal can answer this tool"))
             }
-            "PermissionRequest" => Some(permission(input, text)),
-            "Elicitation" if input.agent == CodingAgent::ClaudeCode => Some(elicitation(input, text)),
+            "PermissionRequest" => Some(permission_question(input, text)),
+            "Elicitation" if input.agent == CodingAgent::ClaudeCode => Some(elicitation_form(input, text)),
             // Other notifications do not block the agent.
             "Notification" => {
-                let kind = match input.word("notification_type")?.as_str() {
+                let kind = match input.identifier_member("notification_type")?.as_str() {
                     "ToolPermission" if input.agent == CodingAgent::GeminiCli => {
-                        return Some(confirmation(input, text));
+                        return Some(confirmation_question(input, text));
                     }
                     _ if input.agent == CodingAgent::QwenCode => return None,
                     "permission_prompt" => "permission",
                     "elicitation_dialog" => "input",
                     _ => return None,
                 };
-                let prompt = input.text("message").and_then(|message| text.prose(&message)).map(Into::into);
-                Some(Self::new(input, &text, kind, None, prompt, None).in_terminal(NO_DECISION))
+                let prompt =
+                    input.text_member("message").and_then(|message| text.filter_prose(&message)).map(Into::into);
+                Some(Self::new(input, &text, kind, None, prompt, None).into_terminal_only(NO_DECISION))
             }
             _ => None,
         }
     }
 
     /// Builds a question of the kind `input` that shows `prompt`, as far as the capture level allows.
-    pub(super) fn input(
+    pub(super) fn new_input(
         input: &HookInput<'_>,
         policy: &ContentPolicy,
         subject: Option<String>,
         prompt: Option<String>,
     ) -> Self {
-        let mut text = QuestionText::new(policy.questions());
-        let prompt = prompt.and_then(|prompt| text.prose(&prompt)).map(Into::into);
+        let mut text = QuestionText::new(policy.question_filter());
+        let prompt = prompt.and_then(|prompt| text.filter_prose(&prompt)).map(Into::into);
         Self::new(input, &text, "input", subject, prompt, None)
     }
 
@@ -159,7 +160,7 @@ impl AgentQuestion {
     ) -> Self {
         let about = subject.as_ref().map(|subject| format!(": {subject}")).unwrap_or_default();
         let mut prompt = prompt.unwrap_or_else(|| format!("{} requests {kind}{about}", input.agent.name()).into());
-        prompt.text.extend(text.warning().map(|warning| format!("\n{warning}")));
+        prompt.text.extend(text.masking_warning().map(|warning| format!("\n{warning}")));
         let mut data = ObjectWriter::default();
         data.string("kind", kind);
         data.string("prompt", &prompt.text);
@@ -169,20 +170,20 @@ impl AgentQuestion {
         if let Some((name, answers)) = answers {
             data.raw(name, answers.as_bytes());
         }
-        let event = DraftEvent { subject, ..DraftEvent::new("attention.requested", text.filter(), json(data)) };
+        let event = DraftEvent { subject, ..DraftEvent::new("attention.requested", text.filter(), finish_json(data)) };
         Self { event, terminal_only: None, desk: None }
     }
 
-    fn form(input: &HookInput<'_>, text: &QuestionText<'_>, subject: Option<String>, form: FormContent) -> Self {
+    fn new_form(input: &HookInput<'_>, text: &QuestionText<'_>, subject: Option<String>, form: FormContent) -> Self {
         let (prompt, fields) = (Some(form.prompt.into()), form.fields);
         match fields.filter(|fields| !fields.is_empty()).and_then(|fields| simd_json::to_string(&fields).ok()) {
             Some(fields) => Self::new(input, text, "form", subject, prompt, Some(("fields", &fields))),
             None => Self::new(input, text, "input", subject, prompt, None)
-                .in_terminal("the request cannot be shown as a form"),
+                .into_terminal_only("the request cannot be shown as a form"),
         }
     }
 
-    pub(super) fn in_terminal(self, reason: &'static str) -> Self {
+    pub(super) fn into_terminal_only(self, reason: &'static str) -> Self {
         Self { terminal_only: Some(reason), ..self }
     }
 }
@@ -195,57 +196,61 @@ struct FormContent {
 
 /// Returns whether a permission request is Claude Code's way of asking the user multiple-choice questions.
 pub(super) fn is_user_question(input: &HookInput<'_>) -> bool {
-    input.agent == CodingAgent::ClaudeCode && input.tool() == "AskUserQuestion"
+    input.agent == CodingAgent::ClaudeCode && input.tool_name() == "AskUserQuestion"
 }
 
 /// Builds a permission request whose prompt shows every argument of the tool.
-fn permission(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
-    let tool = input.tool();
+fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
+    let tool = input.tool_name();
     if text.filter().level < Capture::Redacted {
         return AgentQuestion::new(input, &text, "permission", Some(tool), None, Some(("options", OPTIONS)));
     }
     let mut prompt = QuestionPrompt::from(format!("Permission requested: {tool}"));
-    match input.root.present("tool_input") {
+    match input.root.non_null_member("tool_input") {
         Some(arguments) if arguments.kind == Kind::Object => {
             let mut rest: Vec<_> = arguments.members().filter(|member| member.value.kind != Kind::Null).collect();
             let mut take = |name: &str| Some(rest.remove(rest.iter().position(|member| member.name == name)?));
             if let Some(main) = take("command").or_else(|| take("file_path")) {
-                let target = text.argument(arguments, main.name, main.value);
+                let target = text.format_argument(arguments, main.name, main.value);
                 prompt.push_target(&target, is_shell_command(main.name, main.value));
-                let description = take("description").map(|member| text.value(member.value, Some(TextKind::Prose)));
+                let description =
+                    take("description").map(|member| text.format_value(member.value, Some(TextKind::Prose)));
                 prompt.text.extend(description.map(|description| format!(" ({description})")));
             }
             for member in rest {
                 let name = unescape(member.name).unwrap_or(member.name.into());
-                let value = text.argument(arguments, &name, member.value);
-                prompt.text += &format!("\n{}: {value}", text.part(&name, TextKind::Argument));
+                let value = text.format_argument(arguments, &name, member.value);
+                prompt.text += &format!("\n{}: {value}", text.format_part(&name, TextKind::Argument));
             }
         }
-        Some(arguments) => prompt.push_target(&text.value(arguments, Some(TextKind::Argument)), false),
+        Some(arguments) => prompt.push_target(&text.format_value(arguments, Some(TextKind::Argument)), false),
         None => {}
     }
     if let Some(directory) = &input.directory {
-        prompt.text += &format!("\nWorking directory: {}", text.part(directory, TextKind::Argument));
+        prompt.text += &format!("\nWorking directory: {}", text.format_part(directory, TextKind::Argument));
         let branch = origin::git_branch(directory);
-        prompt.text.extend(branch.map(|branch| format!("\nGit branch: {}", text.part(&branch, TextKind::Argument))));
+        prompt
+            .text
+            .extend(branch.map(|branch| format!("\nGit branch: {}", text.format_part(&branch, TextKind::Argument))));
     }
-    if text.is_too_long() || prompt.text.len() > PROMPT_BYTES_MAX {
+    if text.was_truncated() || prompt.text.len() > PROMPT_BYTES_MAX {
         let prompt =
             format!("{}… [truncated]", &prompt.text[..prompt.text.floor_char_boundary(SHORT_PROMPT_BYTES_MAX)]);
         return AgentQuestion::new(input, &text, "permission", Some(tool), Some(prompt.into()), None)
-            .in_terminal("the request is too large to show in full");
+            .into_terminal_only("the request is too large to show in full");
     }
     AgentQuestion::new(input, &text, "permission", Some(tool), Some(prompt), Some(("options", OPTIONS)))
 }
 
 /// Builds the question for a confirmation that Gemini CLI shows in its terminal.
-fn confirmation(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
-    let details = input.root.present("details");
-    let title = details.and_then(|details| prose_of(details, "title")).or_else(|| input.text("message"));
-    let prompt = title.and_then(|title| text.prose(&title)).map(|title| {
+fn confirmation_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
+    let details = input.root.non_null_member("details");
+    let title =
+        details.and_then(|details| read_display_text_member(details, "title")).or_else(|| input.text_member("message"));
+    let prompt = title.and_then(|title| text.filter_prose(&title)).map(|title| {
         let target = ["command", "filePath"].into_iter().find_map(|name| {
-            let value = details?.present(name).filter(|value| value.text.len() <= SHORT_PROMPT_BYTES_MAX)?;
-            Some((text.argument(details?, name, value), is_shell_command(name, value)))
+            let value = details?.non_null_member(name).filter(|value| value.text.len() <= SHORT_PROMPT_BYTES_MAX)?;
+            Some((text.format_argument(details?, name, value), is_shell_command(name, value)))
         });
         let mut prompt = QuestionPrompt::from(title);
         if let Some((target, is_command)) = target {
@@ -253,7 +258,7 @@ fn confirmation(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuest
         }
         prompt
     });
-    AgentQuestion::new(input, &text, "permission", None, prompt, None).in_terminal(NO_DECISION)
+    AgentQuestion::new(input, &text, "permission", None, prompt, None).into_terminal_only(NO_DECISION)
 }
 
 /// Returns whether a tool's argument is a command, as text or as a list of words.
@@ -261,24 +266,31 @@ fn is_shell_command(name: &str, value: Value<'_>) -> bool {
     name == "command" && matches!(value.kind, Kind::String | Kind::Array) && !is_patch(&readable_text(value))
 }
 
-pub(super) fn elements<'a>(object: Value<'a>, name: &str) -> impl Iterator<Item = Value<'a>> + use<'a> {
+pub(super) fn array_elements<'a>(object: Value<'a>, name: &str) -> impl Iterator<Item = Value<'a>> + use<'a> {
     object.member(name).into_iter().flat_map(|list| list.elements())
 }
 
 /// Builds one form for all questions of an `AskUserQuestion` call. Fields and choices are numbered from 1.
-fn user_questions(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
-    let questions = input.root.member("tool_input").into_iter().flat_map(|arguments| elements(arguments, "questions"));
+fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
+    let questions =
+        input.root.member("tool_input").into_iter().flat_map(|arguments| array_elements(arguments, "questions"));
     let field = |(question, number): (Value<'_>, usize)| {
         let id = number.to_string();
-        let asked = prose_of(question, "question")?;
-        let asked = prose_of(question, "header").map_or_else(|| asked.clone(), |header| format!("{header}: {asked}"));
-        let choices = elements(question, "options").zip(1_usize..).map(|(option, number)| {
-            FormChoice::new(&mut text, number.to_string(), prose_of(option, "label"), prose_of(option, "description"))
+        let asked = read_display_text_member(question, "question")?;
+        let asked = read_display_text_member(question, "header")
+            .map_or_else(|| asked.clone(), |header| format!("{header}: {asked}"));
+        let choices = array_elements(question, "options").zip(1_usize..).map(|(option, number)| {
+            FormChoice::new(
+                &mut text,
+                number.to_string(),
+                read_display_text_member(option, "label"),
+                read_display_text_member(option, "description"),
+            )
         });
         let choices: Vec<FormChoice> = choices.collect();
         let is_select = !choices.is_empty();
         Some(FormField {
-            label: text.label(Some(asked), &id),
+            label: text.filter_label(Some(asked), &id),
             id,
             kind: if is_select { "select" } else { "string" }.to_owned(),
             required: true,
@@ -293,36 +305,39 @@ fn user_questions(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQue
         0 | 1 => format!("{} asks a question", input.agent.name()),
         count => format!("{} asks {count} questions", input.agent.name()),
     };
-    AgentQuestion::form(input, &text, Some(input.tool()), FormContent { prompt, fields })
+    AgentQuestion::new_form(input, &text, Some(input.tool_name()), FormContent { prompt, fields })
 }
 
 /// Builds a form from the schema that an MCP server asks the user to fill in.
-fn elicitation(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
-    let schema = input.root.present("requested_schema").or_else(|| input.root.present("requestedSchema"));
+fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
+    let schema =
+        input.root.non_null_member("requested_schema").or_else(|| input.root.non_null_member("requestedSchema"));
     let fields: Option<Vec<FormField>> = schema.and_then(|schema| {
         let properties = schema.member("properties")?.members();
         let mut field = |name: &str, property| {
             let id = unescape(name).ok()?.into_owned();
-            let required = elements(schema, "required").any(|name| attribute_text(name) == id);
+            let required = array_elements(schema, "required").any(|name| attribute_text(name) == id);
             elicited_field(id, required, property, &mut text)
         };
         properties.map(|property| field(property.name, property.value)).collect()
     });
-    let prompt = input.text("message").and_then(|message| text.prose(&message)).unwrap_or_else(|| {
+    let prompt = input.text_member("message").and_then(|message| text.filter_prose(&message)).unwrap_or_else(|| {
         let count = fields.as_ref().map_or(0, Vec::len);
         format!("{} requests input ({count} field{})", input.agent.name(), if count == 1 { "" } else { "s" })
     });
-    AgentQuestion::form(input, &text, input.word("mcp_server_name"), FormContent { prompt, fields })
+    AgentQuestion::new_form(input, &text, input.identifier_member("mcp_server_name"), FormContent { prompt, fields })
 }
 
 fn elicited_field(id: String, required: bool, property: Value<'_>, text: &mut QuestionText<'_>) -> Option<FormField> {
-    let kind = text_of(property, "type").unwrap_or_else(|| "string".to_owned());
+    let kind = read_text_member(property, "type").unwrap_or_else(|| "string".to_owned());
     let multi = kind == "array";
     let item = if multi { property.member("items")? } else { property };
-    let mut names = elements(item, "enumNames").map(|name| readable_text(name).into_owned());
-    let plain = elements(item, "enum").map(|value| (Some(value), names.next(), None));
-    let titled = elements(item, "oneOf").chain(elements(item, "anyOf"));
-    let titled = titled.map(|one| (one.member("const"), prose_of(one, "title"), prose_of(one, "description")));
+    let mut names = array_elements(item, "enumNames").map(|name| readable_text(name).into_owned());
+    let plain = array_elements(item, "enum").map(|value| (Some(value), names.next(), None));
+    let titled = array_elements(item, "oneOf").chain(array_elements(item, "anyOf"));
+    let titled = titled.map(|one| {
+        (one.member("const"), read_display_text_member(one, "title"), read_display_text_member(one, "description"))
+    });
     let choices = plain.chain(titled).map(|(value, title, description)| {
         Some(FormChoice::new(text, value?.string()?.into_owned(), title, description))
     });
@@ -336,7 +351,7 @@ fn elicited_field(id: String, required: bool, property: Value<'_>, text: &mut Qu
     };
     let limit = |name: &str| property.member(name)?.text.parse::<f64>().ok().filter(|limit| limit.is_finite());
     Some(FormField {
-        label: text.label(prose_of(property, "title"), &id),
+        label: text.filter_label(read_display_text_member(property, "title"), &id),
         id,
         kind: kind.to_owned(),
         required,

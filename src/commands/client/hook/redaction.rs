@@ -1,29 +1,29 @@
 //! Masks secrets, the home directory and personal data in text (AEP-0003, section 9.4).
 //!
 //! Each rule searches the original text, and the union of their findings is masked. `formats.rs` and `pem.rs` know
-//! secrets by their form, and `labelled.rs` by the name or flag before them.
+//! secrets by their form, and `labelled_secrets.rs` by the name or flag before them.
 //!
 //! The text may be a command that a person is about to approve, written to deceive that person. `shell.rs` therefore
 //! keeps masks off its separators, substitutions and programs. Where a text could be either a secret or something that
-//! runs, it is masked and the result is marked as doubtful. `source.rs` keeps masks off the identifiers in an edit.
+//! runs, it is masked and the result is marked as doubtful. `source_code.rs` keeps masks off the identifiers in an edit.
 
-mod findings;
 mod formats;
-mod labelled;
+mod heuristics;
+mod labelled_secrets;
+mod masked_parts;
 mod names;
 mod pem;
-mod personal;
-mod shapes;
+mod personal_data;
 mod shell;
-mod source;
+mod source_code;
 #[cfg(test)]
 mod tests;
 mod values;
 
-use findings::MaskedParts;
-pub(super) use findings::SECRET;
+use masked_parts::MaskedParts;
+pub(super) use masked_parts::SECRET;
 pub(super) use names::is_secret_name;
-use source::{SourceCode, SourceLanguage};
+use source_code::{SourceCode, SourceLanguage};
 
 use crate::commands::client::attributes::attribute_text;
 use crate::wire::json::{Kind, Value};
@@ -46,7 +46,7 @@ pub(super) enum TextKind {
 
 impl TextKind {
     /// Returns the kind of a member of an object of this kind, or `None` if the whole member is a secret.
-    pub(super) fn of_member(self, object: Value<'_>, name: &str, value: Value<'_>) -> Option<Self> {
+    pub(super) fn for_member(self, object: Value<'_>, name: &str, value: Value<'_>) -> Option<Self> {
         // A list of variables often has the form `[{"name": NAME, "value": VALUE}]`.
         let label = (name == "value").then(|| object.member("name").or_else(|| object.member("key"))).flatten();
         if is_secret_name(&label.map_or(name.into(), attribute_text)) && !is_harmless(value) {
@@ -56,9 +56,9 @@ impl TextKind {
             Self::Prose => self,
             _ if matches!(name, "command" | "cmd") => Self::Command,
             Self::Source(_) => self,
-            _ if shell::is_among(name, FILE_TEXT_ARGUMENTS) => {
+            _ if shell::is_in_word_list(name, FILE_TEXT_ARGUMENTS) => {
                 let path = object.member("file_path").or_else(|| object.member("path"));
-                path.and_then(|path| SourceLanguage::of_file(&attribute_text(path)))
+                path.and_then(|path| SourceLanguage::from_path(&attribute_text(path)))
                     .map_or(Self::Argument, Self::Source)
             }
             _ => Self::Argument,
@@ -66,7 +66,7 @@ impl TextKind {
     }
 
     /// Returns the kind of an element of an array of this kind, or `None` if the whole element is a secret.
-    pub(super) fn of_element(self, previous: Option<Value<'_>>, value: Value<'_>) -> Option<Self> {
+    pub(super) fn for_element(self, previous: Option<Value<'_>>, value: Value<'_>) -> Option<Self> {
         let Some(previous) = previous.map(attribute_text) else { return Some(self) };
         if names::is_secret_flag(&previous) && !is_harmless(value) && !attribute_text(value).starts_with('-') {
             return None;
@@ -113,19 +113,19 @@ impl Redactor {
         for (start, secret) in self.secrets.iter().flat_map(|secret| text.match_indices(secret.as_str())) {
             parts.mask(start..start + secret.len());
         }
-        pem::find(&mut parts);
-        formats::find(&mut parts);
+        pem::mask_pem_blocks(&mut parts);
+        formats::mask_known_formats(&mut parts);
         let source = match kind {
             TextKind::Prose => SourceCode::default(),
-            TextKind::Argument | TextKind::Command => SourceCode::of(&parts, None),
-            TextKind::Source(language) => SourceCode::of(&parts, Some(language)),
+            TextKind::Argument | TextKind::Command => SourceCode::scan(&parts, None),
+            TextKind::Source(language) => SourceCode::scan(&parts, Some(language)),
         };
-        labelled::find(&mut parts, source);
+        labelled_secrets::mask_labelled_secrets(&mut parts, source);
         if !self.keeps_pii {
-            personal::find(&mut parts, kind != TextKind::Prose);
+            personal_data::mask_personal_data(&mut parts, kind != TextKind::Prose);
         }
         let (masked, hidden) = parts.apply(length);
-        RedactedText { text: self.shorten_home(&masked), hidden, is_doubtful: parts.is_doubtful() }
+        RedactedText { text: self.shorten_home(&masked), hidden, is_doubtful: parts.may_hide_command() }
     }
 
     /// Replaces the home directory with `~` where it starts a path.

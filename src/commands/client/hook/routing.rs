@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use super::mapping::HookInput;
-use super::presence::{AgentTerminals, DeskState};
+use super::event_mapping::HookInput;
+use super::presence::{AgentTerminals, PresenceSnapshot};
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::session::SessionFiles;
@@ -31,24 +31,25 @@ pub(super) struct UserAbsence {
 
 impl UserAbsence {
     pub(super) fn is_over(&mut self) -> bool {
-        self.terminals.last_input().is_some_and(|input| input > self.since)
+        self.terminals.last_input_time().is_some_and(|input| input > self.since)
     }
 }
 
 /// Chooses a question's route, and notes the state of the desk in the question.
-pub(super) fn route(
+pub(super) fn choose_route(
     command: &HookCommand,
     input: &HookInput<'_>,
     question: &mut AgentQuestion,
     files: &SessionFiles,
 ) -> QuestionRoute {
     let agent = AgentProcess::find(input);
-    let is_scripted = agent.as_ref().is_some_and(|agent| agent.has_no_prompt(input));
+    let is_scripted = agent.as_ref().is_some_and(|agent| agent.is_non_interactive(input));
     let interactive = agent.filter(|_| !is_scripted);
-    let mut terminals = interactive.as_ref().map(|agent| AgentTerminals::new(agent.terminals(), agent.has_clients()));
-    let last_input = terminals.as_mut().and_then(AgentTerminals::mark);
+    let mut terminals =
+        interactive.as_ref().map(|agent| AgentTerminals::new(agent.terminals(), agent.has_daemon_clients()));
+    let last_input = terminals.as_mut().and_then(AgentTerminals::record_input_baseline);
     let desk = last_input.zip(interactive.as_ref());
-    question.desk = desk.map(|(last_input, agent)| DeskState { last_input, children: agent.children() });
+    question.desk = desk.map(|(last_input, agent)| PresenceSnapshot { last_input, children: agent.children() });
 
     if let Some(reason) = question.terminal_only {
         return QuestionRoute::Terminal(reason);
@@ -56,7 +57,9 @@ pub(super) fn route(
     if command.wait.is_zero() {
         return QuestionRoute::Terminal("the hook's --wait is 0");
     }
-    if interactive.is_some_and(|agent| shared_question::hand_over(command, input, &agent, question, files)) {
+    if interactive
+        .is_some_and(|agent| shared_question::hand_over_to_background(command, input, &agent, question, files))
+    {
         return QuestionRoute::Shared;
     }
     if is_scripted && command.is_interactive_only {

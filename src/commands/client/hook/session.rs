@@ -4,13 +4,13 @@
 //! The state is a small JSON file whose size does not grow with the session. A process locks the file, numbers its
 //! events, and adds them to the backlog before it unlocks the file. Other files are only locked, which shows that a
 //! process is alive: the session's listener, its monitor, or a hook that waits for an answer.
-//! In `session/`, `questions.rs` opens and closes the questions, `calls.rs` links them to tool calls, `presence.rs`
-//! reports the user's reaction to them, and `endings.rs` ends runs and sessions.
+//! In `session/`, `questions.rs` opens and closes the questions, `tool_calls.rs` links them to tool calls, `presence.rs`
+//! reports the user's reaction to them, and `termination.rs` ends runs and sessions.
 
-mod calls;
-mod endings;
 mod presence;
 mod questions;
+mod termination;
+mod tool_calls;
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read};
@@ -24,18 +24,18 @@ use uuid::Uuid;
 
 use super::backlog::{BacklogLoss, EventBacklog};
 use super::content::{ContentFilter, short_hash};
+use super::event_mapping::{DraftEvent, HookInput, finish_json};
 use super::files::{self, try_lock};
-use super::mapping::{DraftEvent, HookInput, json};
 use super::{HookResult, origin, transcript};
 use crate::commands::client::attributes::PRESENCE;
-use crate::commands::client::{compose, notice};
+use crate::commands::client::{event_builder, print_notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::wire::json::ObjectWriter;
-pub(super) use calls::AskedCall;
-use calls::OpenToolCall;
-use endings::MonitoredSession;
 pub(super) use questions::{AnswerChannel, OpenQuestion, QuestionEnd, QuestionStage};
+use termination::MonitoredSession;
+pub(super) use tool_calls::CallAwaitingPermission;
+use tool_calls::OpenToolCall;
 
 /// Open runs of subagents that are remembered, in order to end them. The oldest is forgotten first.
 const SUBAGENT_RUNS_MAX: usize = 64;
@@ -54,12 +54,12 @@ pub(super) struct SessionFiles {
 }
 
 /// Shows that a process waits for an answer or a confirmation, until it is dropped or the process is killed.
-pub(super) struct WaitingMark {
+pub(super) struct WaitingGuard {
     path: PathBuf,
     _lock: File,
 }
 
-impl Drop for WaitingMark {
+impl Drop for WaitingGuard {
     fn drop(&mut self) {
         let _already_removed = fs::remove_file(&self.path);
     }
@@ -70,7 +70,7 @@ impl SessionFiles {
         Ok(Self {
             agent: command.agent,
             session: session.to_owned(),
-            source: origin::source(command),
+            source: origin::event_source(command),
             directory: files::state_directory("hooks")?,
             backlog: EventBacklog::new(command)?,
             key: short_hash(format!("{} {} {session}", command.agent.name(), command.url).as_bytes()),
@@ -111,14 +111,14 @@ impl SessionFiles {
         try_lock(&self.path("monitor"))
     }
 
-    pub(super) fn mark_waiting(&self, question: &str) -> io::Result<WaitingMark> {
+    pub(super) fn mark_waiting(&self, question: &str) -> io::Result<WaitingGuard> {
         let path = self.path(question);
-        Ok(WaitingMark { _lock: files::lock(&path)?, path })
+        Ok(WaitingGuard { _lock: files::lock(&path)?, path })
     }
 
     /// Takes the lock that the listener holds until the relay has confirmed a new question. The question's hook takes
     /// it to wait for that confirmation. The sender lock cannot serve, because a later event may hold it.
-    pub(super) fn lock_confirmation(&self, question: &str) -> io::Result<WaitingMark> {
+    pub(super) fn lock_confirmation(&self, question: &str) -> io::Result<WaitingGuard> {
         self.mark_waiting(&format!("{question}.confirmation"))
     }
 
@@ -173,7 +173,7 @@ struct OpenRun {
     id: String,
     /// The id of the event that started it.
     event: String,
-    /// Its [`HookInput::subagent`].
+    /// Its [`HookInput::subagent_id`].
     #[serde(default)]
     subagent: String,
     /// The path of the transcript that shows whether it has failed.
@@ -182,7 +182,7 @@ struct OpenRun {
 
 impl OpenRun {
     fn new(input: &HookInput<'_>, id: String, event: String) -> Self {
-        Self { id, event, subagent: input.subagent(), transcript: transcript::path(input) }
+        Self { id, event, subagent: input.subagent_id(), transcript: transcript::codex_transcript_path(input) }
     }
 }
 
@@ -214,7 +214,7 @@ impl LockedSession<'_> {
         let (events, backlog) = (mem::take(&mut self.events), &self.files.backlog);
         let stored = if events.is_empty() { Ok(()) } else { backlog.append(&events) };
         if let Err(error) = &stored {
-            notice(&format!("hook: cannot keep events in {}: {error}", backlog.name()));
+            print_notice(&format!("hook: cannot keep events in {}: {error}", backlog.display_path()));
         }
         Ok(SavedEvents { events, is_stored: stored.is_ok() })
     }
@@ -239,13 +239,13 @@ impl LockedSession<'_> {
     pub(super) fn repair_backlog(&mut self, filter: ContentFilter<'_>) {
         let backlog = &self.files.backlog;
         let repaired = backlog.repair(|loss| {
-            notice(&format!("hook: {}: {}", backlog.name(), loss.message));
+            print_notice(&format!("hook: {}: {}", backlog.display_path(), loss.message));
             let event = self.report_loss(loss, filter);
             self.events.clear();
             self.write_state().map(|()| event)
         });
         if let Err(error) = repaired {
-            notice(&format!("hook: cannot repair {}: {error}", backlog.name()));
+            print_notice(&format!("hook: cannot repair {}: {error}", backlog.display_path()));
         }
     }
 
@@ -253,23 +253,23 @@ impl LockedSession<'_> {
     pub(super) fn report_loss(&mut self, loss: &BacklogLoss, filter: ContentFilter<'_>) -> String {
         let (mut data, mut error) = (ObjectWriter::default(), ObjectWriter::default());
         error.string("type", loss.kind);
-        error.optional("message", filter.text(&loss.message).as_deref());
+        error.optional("message", filter.filter_text(&loss.message).as_deref());
         data.raw("error", &error.finish());
         data.string("code", "hook-events-lost");
         loss.count.iter().for_each(|count| data.number("count", *count as u64));
-        self.emit(&DraftEvent::new("error.raised", filter, json(data))).1
+        self.emit(&DraftEvent::new("error.raised", filter, finish_json(data))).1
     }
 
     /// Adds an event with the next position, and returns its id and its JSON.
     pub(super) fn emit(&mut self, draft: &DraftEvent) -> (String, String) {
         let id = Uuid::now_v7().to_string();
-        let event = self.emit_as(&id, draft);
+        let event = self.emit_with_id(&id, draft);
         (id, event)
     }
 
-    fn emit_as(&mut self, id: &str, draft: &DraftEvent) -> String {
-        let source = self.state.source.as_deref().unwrap_or(compose::GENERIC_SOURCE);
-        let mut event = compose::begin_with_id(id, &draft.kind, source, self.files.agent.name());
+    fn emit_with_id(&mut self, id: &str, draft: &DraftEvent) -> String {
+        let source = self.state.source.as_deref().unwrap_or(event_builder::GENERIC_SOURCE);
+        let mut event = event_builder::begin_event_with_id(id, &draft.kind, source, self.files.agent.name());
         if !draft.kind.starts_with("agent.") {
             event.string("session", &self.files.session);
             event.optional("run", draft.run.as_deref());
@@ -281,37 +281,37 @@ impl LockedSession<'_> {
         }
         event.optional("subject", draft.subject.as_deref());
         event.optional("cause", draft.cause.as_deref());
-        event.optional("severity", severity(&draft.kind));
+        event.optional("severity", event_severity(&draft.kind));
         event.string("capture", &draft.capture);
         if draft.capture != "none" {
             event.raw("data", draft.data.as_bytes());
         }
-        let event = json(event);
+        let event = finish_json(event);
         self.events.push(event.clone());
         event
     }
 
     fn current_run(&self, input: &HookInput<'_>) -> Option<String> {
-        input.turn().or_else(|| self.state.run.as_ref().map(|run| run.id.clone()))
+        input.turn_id().or_else(|| self.state.run.as_ref().map(|run| run.id.clone()))
     }
 
     /// Adds a hook's event, linked to its run and to the event that it completes.
-    pub(super) fn record(&mut self, input: &HookInput<'_>, mut draft: DraftEvent) {
-        let is_main_agent = input.subagent().is_empty();
-        let call = input.word("tool_use_id");
+    pub(super) fn record_hook_event(&mut self, input: &HookInput<'_>, mut draft: DraftEvent) {
+        let is_main_agent = input.subagent_id().is_empty();
+        let call = input.identifier_member("tool_use_id");
         draft.run = self.current_run(input);
         let had_ended = mem::replace(&mut self.state.has_ended, draft.kind == "session.ended");
         self.state.is_handed_over = false;
-        self.forget_moved_questions(input);
+        self.remove_questions_moved_to_terminal(input);
         let is_qwen = input.agent == CodingAgent::QwenCode;
         let is_current_run = self.state.run.as_ref().is_some_and(|run| Some(&run.id) == draft.run.as_ref());
         match draft.kind.as_str() {
             // Qwen Code submits each tool's result as an empty prompt.
-            "run.started" if is_qwen && is_current_run && input.text("prompt").is_none() => return,
+            "run.started" if is_qwen && is_current_run && input.text_member("prompt").is_none() => return,
             // Gemini CLI reports a session's end up to three times, and Codex's daemon can do so after the monitor.
             "session.ended" if had_ended => return,
             "run.started" if is_main_agent => {
-                let id = input.turn().unwrap_or_else(|| Uuid::now_v7().to_string());
+                let id = input.turn_id().unwrap_or_else(|| Uuid::now_v7().to_string());
                 // Claude Code has no hook for an interrupt, so an interrupted run ends here.
                 self.state.run.take_if(|run| run.id == id);
                 self.cancel_run("user", &draft.capture);
@@ -319,17 +319,19 @@ impl LockedSession<'_> {
                 self.state.run = Some(OpenRun::new(input, id, self.emit(&draft).0));
                 return;
             }
-            "run.started" if let Some(id) = input.turn().filter(|_| !is_current_run) => {
+            "run.started" if let Some(id) = input.turn_id().filter(|_| !is_current_run) => {
                 // Further input for a running turn repeats its id.
                 self.take_run(&id);
-                self.end_subagent_run(&input.subagent(), "run.cancelled", &draft.capture);
+                self.end_subagent_run(&input.subagent_id(), "run.cancelled", &draft.capture);
                 let run = OpenRun::new(input, id, self.emit(&draft).0);
                 let runs = &mut self.state.subagent_runs;
                 runs.drain(..runs.len().saturating_sub(SUBAGENT_RUNS_MAX - 1));
                 runs.push(run);
                 return;
             }
-            "delegation.subagent.stopped" => self.end_subagent_run(&input.subagent(), "run.finished", &draft.capture),
+            "delegation.subagent.stopped" => {
+                self.end_subagent_run(&input.subagent_id(), "run.finished", &draft.capture)
+            }
             "run.finished" | "run.failed" | "run.cancelled" => {
                 draft.cause = draft.run.as_ref().and_then(|id| self.take_run(id)).map(|run| run.event);
             }
@@ -342,7 +344,7 @@ impl LockedSession<'_> {
                 let index = match &call {
                     Some(id) => self.state.calls.iter().position(|open| open.id == *id),
                     // An older call with the same arguments may have been denied, and then never ends.
-                    None => self.state.calls.iter().rposition(|open| open.id.is_empty() && open.is_meant_by(input)),
+                    None => self.state.calls.iter().rposition(|open| open.id.is_empty() && open.matches_hook(input)),
                 };
                 draft.cause = index.map(|index| self.state.calls.remove(index).event);
             }
@@ -352,7 +354,7 @@ impl LockedSession<'_> {
         if draft.kind == "tool.requested" {
             self.add_call(input, event);
         }
-        // Qwen Code can return to its prompt without a `Stop`.
+        // Qwen Code can return to its prompt without a `EarlyExit`.
         if is_qwen && input.is_idle_notice() {
             self.cancel_run("user", &draft.capture);
         }
@@ -360,7 +362,7 @@ impl LockedSession<'_> {
 }
 
 /// Returns the severity of an event type, unless it is `info`. A relay never drops the higher ones for slow consumers.
-pub(super) fn severity(kind: &str) -> Option<&'static str> {
+pub(super) fn event_severity(kind: &str) -> Option<&'static str> {
     match kind {
         "tool.failed" | "run.failed" => Some("error"),
         "tool.denied" | "attention.timeout" | "control.rejected" | "error.raised" => Some("warning"),

@@ -8,8 +8,8 @@ pub(super) mod shell_command;
 
 use std::ops::Range;
 
-use super::mapping::text_of;
-use super::question::elements;
+use super::event_mapping::read_text_member;
+use super::question::array_elements;
 use crate::ops::config::CodingAgent;
 use crate::wire::json::{Kind, Value, scan, value_at};
 use comments::CommentedJson;
@@ -35,10 +35,11 @@ impl<'a> AgentSettings<'a> {
         if json.has_comments() && !matches!(agent, CodingAgent::QwenCode | CodingAgent::GeminiCli) {
             return Err("it has comments, which this agent does not accept".to_owned());
         }
-        if json.plain().trim().is_empty() {
+        if json.without_comments().trim().is_empty() {
             json.replace(0..text.len(), "{}\n");
         }
-        let root = scan(json.plain().as_bytes()).map_err(|error| format!("it is not valid JSON: {error}"))?.root;
+        let root =
+            scan(json.without_comments().as_bytes()).map_err(|error| format!("it is not valid JSON: {error}"))?.root;
         if root.kind != Kind::Object || root.member("hooks").is_some_and(|hooks| hooks.kind != Kind::Object) {
             return Err("it must be a JSON object, and so must its member \"hooks\"".to_owned());
         }
@@ -50,22 +51,26 @@ impl<'a> AgentSettings<'a> {
     }
 
     fn root(&self) -> Option<Value<'_>> {
-        let plain = self.json.plain();
+        let plain = self.json.without_comments();
         value_at(plain, plain.len() - plain.trim_start().len())
     }
 
     /// Returns the command of our handler of `hook`.
-    pub(super) fn command(&self, hook: &str) -> Option<String> {
-        let mut handlers = elements(self.root()?.member("hooks")?, hook).flat_map(|group| elements(group, "hooks"));
-        text_of(handlers.find(|handler| self.is_our_handler(*handler))?, "command")
+    pub(super) fn handler_command(&self, hook: &str) -> Option<String> {
+        let mut handlers =
+            array_elements(self.root()?.member("hooks")?, hook).flat_map(|group| array_elements(group, "hooks"));
+        read_text_member(handlers.find(|handler| self.is_our_handler(*handler))?, "command")
     }
 
     /// Returns whether only a command of the user's runs our hook for every event of `hook`.
-    pub(super) fn is_wrapped(&self, hook: &str) -> bool {
+    pub(super) fn is_wrapped_by_user_command(&self, hook: &str) -> bool {
         let Some(hooks) = self.root().and_then(|root| root.member("hooks")) else { return false };
-        let matches_all = |group: &Value<'_>| text_of(*group, "matcher").is_none_or(|text| matches!(&*text, "" | "*"));
-        let mut handlers = elements(hooks, hook).filter(matches_all).flat_map(|group| elements(group, "hooks"));
-        handlers.any(|handler| self.kind_of(handler) == CommandKind::Wrapper) && self.command(hook).is_none()
+        let matches_all =
+            |group: &Value<'_>| read_text_member(*group, "matcher").is_none_or(|text| matches!(&*text, "" | "*"));
+        let mut handlers =
+            array_elements(hooks, hook).filter(matches_all).flat_map(|group| array_elements(group, "hooks"));
+        handlers.any(|handler| self.classify_handler(handler) == CommandKind::Wrapper)
+            && self.handler_command(hook).is_none()
     }
 
     /// Returns the setting that turns all hooks off, if the file has one.
@@ -77,30 +82,30 @@ impl<'a> AgentSettings<'a> {
         disabled.or(is(enabled, Kind::False).then_some("hooksConfig.enabled"))
     }
 
-    fn kind_of(&self, handler: Value<'_>) -> CommandKind {
-        CommandKind::of(&text_of(handler, "command").unwrap_or_default(), self.agent, self.program)
+    fn classify_handler(&self, handler: Value<'_>) -> CommandKind {
+        CommandKind::classify(&read_text_member(handler, "command").unwrap_or_default(), self.agent, self.program)
     }
 
     fn is_our_handler(&self, handler: Value<'_>) -> bool {
-        self.kind_of(handler) == CommandKind::Ours
+        self.classify_handler(handler) == CommandKind::Ours
     }
 
     /// Makes `handler`, which is JSON, our handler of `hook`. It takes the place of an existing or a removed one.
-    pub(super) fn set(&mut self, hook: &str, handler: &str) -> Result<(), String> {
+    pub(super) fn set_handler(&mut self, hook: &str, handler: &str) -> Result<(), String> {
         let root = self.root().ok_or("it is not valid JSON")?;
         let group = format!(r#"{{ "hooks": [{handler}] }}"#);
         let edits = match root.member("hooks").map(|hooks| (hooks, hooks.member(hook))) {
-            None => self.append(root, &format!("\"hooks\": {{\n  \"{hook}\": [{group}]\n}}"), 1),
-            Some((hooks, None)) => self.append(hooks, &format!(r#""{hook}": [{group}]"#), 2),
+            None => self.edits_to_append(root, &format!("\"hooks\": {{\n  \"{hook}\": [{group}]\n}}"), 1),
+            Some((hooks, None)) => self.edits_to_append(hooks, &format!(r#""{hook}": [{group}]"#), 2),
             Some((_, Some(groups))) if groups.kind == Kind::Array => {
-                let handlers = || groups.elements().flat_map(|group| elements(group, "hooks"));
+                let handlers = || groups.elements().flat_map(|group| array_elements(group, "hooks"));
                 let ours = handlers().find(|handler| self.is_our_handler(*handler));
                 if let Some(place) = ours.or_else(|| handlers().find(|handler| handler.text == VACANT_HANDLER)) {
                     vec![(place.range(), handler.to_owned())]
                 } else if let Some(place) = groups.elements().find(|group| group.text == VACANT_GROUP) {
                     vec![(place.range(), group)]
                 } else {
-                    self.append(groups, &group, 3)
+                    self.edits_to_append(groups, &group, 3)
                 }
             }
             Some(_) => return Err(format!("hooks.{hook} must be an array")),
@@ -111,16 +116,18 @@ impl<'a> AgentSettings<'a> {
 
     /// Returns the edits that add `item` to a container whose items are `depth` levels deep, the last in the text
     /// first. The item follows the comments at the container's end, so that they stay beside what they describe.
-    fn append(&self, container: Value<'_>, item: &str, depth: usize) -> Vec<(Range<usize>, String)> {
+    fn edits_to_append(&self, container: Value<'_>, item: &str, depth: usize) -> Vec<(Range<usize>, String)> {
         let line = |depth| format!("{}{}", self.json.newline(), "  ".repeat(depth));
         let item = format!("\n{item}").replace('\n', &line(depth));
-        let Some(last) = items(container).pop() else { return vec![(interior(container), item + &line(depth - 1))] };
-        let end = self.json.after_comments(last.end..interior(container).end);
+        let Some(last) = item_ranges(container).pop() else {
+            return vec![(range_inside_brackets(container), item + &line(depth - 1))];
+        };
+        let end = self.json.end_of_last_comment(last.end..range_inside_brackets(container).end);
         vec![(end..end, item), (last.end..last.end, ",".to_owned())]
     }
 
     /// Removes all of our handlers, with the containers that held nothing else.
-    pub(super) fn remove(&mut self) {
+    pub(super) fn remove_our_handlers(&mut self) {
         while let Some((range, replacement)) = self.next_removal() {
             self.json.replace(range, replacement);
         }
@@ -131,12 +138,12 @@ impl<'a> AgentSettings<'a> {
         let hooks = root.member("hooks")?;
         let (groups, group, handler) = hooks.members().find_map(|hook| {
             hook.value.elements().find_map(|group| {
-                Some((hook.value, group, elements(group, "hooks").find(|handler| self.is_our_handler(*handler))?))
+                Some((hook.value, group, array_elements(group, "hooks").find(|handler| self.is_our_handler(*handler))?))
             })
         })?;
         let enclosing = [group.member("hooks")?, groups, hooks];
-        let container = enclosing.into_iter().find(|container| items(*container).len() > 1).unwrap_or(root);
-        let items = items(container);
+        let container = enclosing.into_iter().find(|container| item_ranges(*container).len() > 1).unwrap_or(root);
+        let items = item_ranges(container);
         let index = items.iter().position(|item| item.contains(&handler.start))?;
         if self.agent == CodingAgent::Codex && index + 1 < items.len() {
             if container.start == groups.start {
@@ -149,17 +156,17 @@ impl<'a> AgentSettings<'a> {
         let range = match (index.checked_sub(1), items.get(1)) {
             (Some(previous), _) => items[previous].end..items[index].end,
             (None, Some(next)) => items[0].start..next.start,
-            (None, None) => interior(container),
+            (None, None) => range_inside_brackets(container),
         };
         Some((range, ""))
     }
 }
 
 /// Returns the byte ranges of an object's members or an array's elements.
-fn items(container: Value<'_>) -> Vec<Range<usize>> {
+fn item_ranges(container: Value<'_>) -> Vec<Range<usize>> {
     container.members().map(|member| member.range()).chain(container.elements().map(|item| item.range())).collect()
 }
 
-fn interior(container: Value<'_>) -> Range<usize> {
+fn range_inside_brackets(container: Value<'_>) -> Range<usize> {
     container.start + 1..container.range().end - 1
 }

@@ -7,7 +7,9 @@ use super::settings::AgentSettings;
 use super::settings::shell_command::{FAILURE_GUARD, bare_command};
 use super::{HookResult, agents};
 use crate::commands::client::installation::stable_program_path;
-use crate::commands::client::user_files::{path_text, read_text, replace, shell_path, shell_word};
+use crate::commands::client::user_files::{
+    absolute_path_string, read_text, replace_atomically, shell_quote, shell_quote_path,
+};
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
@@ -30,23 +32,29 @@ impl HookSettingsFile {
     pub(in crate::commands::client) fn read(agent: CodingAgent, path: Option<PathBuf>) -> HookResult<Self> {
         let path = path.map_or_else(|| agents::settings_path(agent), Ok)?;
         let missing = Self { agent, path, text: None };
-        Ok(Self { text: read_text(&missing.path).map_err(|error| missing.failure(&error.to_string()))?, ..missing })
+        Ok(Self {
+            text: read_text(&missing.path).map_err(|error| missing.error_message(&error.to_string()))?,
+            ..missing
+        })
     }
 
-    fn failure(&self, reason: &str) -> String {
+    fn error_message(&self, reason: &str) -> String {
         format!("cannot edit {}: {reason}; the file is unchanged", self.path.display())
     }
 
     /// Parses the text and passes it to `work`.
-    fn parsed<T>(&self, work: impl FnOnce(&mut AgentSettings<'_>) -> Result<T, String>) -> HookResult<T> {
-        let program = path_text(&stable_program_path()?)?;
+    fn with_parsed_settings<T>(&self, work: impl FnOnce(&mut AgentSettings<'_>) -> Result<T, String>) -> HookResult<T> {
+        let program = absolute_path_string(&stable_program_path()?)?;
         let settings = AgentSettings::parse(self.text.as_deref().unwrap_or_default(), self.agent, &program);
-        Ok(settings.and_then(|mut settings| work(&mut settings)).map_err(|reason| self.failure(&reason))?)
+        Ok(settings.and_then(|mut settings| work(&mut settings)).map_err(|reason| self.error_message(&reason))?)
     }
 
     /// Returns the text after `change`, or `None` if that changes nothing.
-    fn edited(&self, change: impl FnOnce(&mut AgentSettings<'_>) -> Result<(), String>) -> HookResult<Option<String>> {
-        self.parsed(|settings| {
+    fn edited_text(
+        &self,
+        change: impl FnOnce(&mut AgentSettings<'_>) -> Result<(), String>,
+    ) -> HookResult<Option<String>> {
+        self.with_parsed_settings(|settings| {
             let before = settings.text().to_owned();
             change(settings)?;
             Ok((settings.text() != before).then(|| settings.text().to_owned()))
@@ -55,46 +63,51 @@ impl HookSettingsFile {
 
     /// Returns the text with hooks that run `program`, or `None` if the file has them already. `command_of` returns the
     /// `hook install` command whose flags a hook gets.
-    pub(in crate::commands::client) fn with_hooks(
+    pub(in crate::commands::client) fn text_with_hooks(
         &self,
         program: &Path,
         token: &Path,
         command_of: impl Fn(&str) -> HookResult<HookCommand>,
     ) -> HookResult<Option<String>> {
-        let handlers = self.commands()?.into_iter().map(|(hook, installed)| {
+        let handlers = self.installed_commands()?.into_iter().map(|(hook, installed)| {
             let command = command_of(hook)?;
             let bare = command_line(&command, program, token)?;
             // Codex stops trusting a command that changes. Of all failures, only status 2 blocks it.
             let is_safe = |line: &String| self.agent == CodingAgent::Codex || has_guard(line);
             let kept = installed.filter(|line| bare_command(line) == bare && is_safe(line));
             let line = kept.unwrap_or_else(|| bare + FAILURE_GUARD);
-            Ok((hook, handler(hook, &command, &line)?))
+            Ok((hook, handler_json(hook, &command, &line)?))
         });
         let handlers: Vec<_> = handlers.collect::<HookResult<_>>()?;
-        self.edited(|settings| handlers.iter().try_for_each(|(hook, handler)| settings.set(hook, handler)))
+        self.edited_text(|settings| handlers.iter().try_for_each(|(hook, handler)| settings.set_handler(hook, handler)))
     }
 
     /// Returns the text without our hooks, or `None` if the file has none.
-    pub(in crate::commands::client) fn without_hooks(&self) -> HookResult<Option<String>> {
-        self.edited(|settings| {
-            settings.remove();
+    pub(in crate::commands::client) fn text_without_hooks(&self) -> HookResult<Option<String>> {
+        self.edited_text(|settings| {
+            settings.remove_our_handlers();
             Ok(())
         })
     }
 
     /// Returns each hook that `hook install` adds, with its installed shell command. A hook that the user's own command
     /// runs is left out, because a second handler would ask each question twice.
-    pub(in crate::commands::client) fn commands(&self) -> HookResult<Vec<(&'static str, Option<String>)>> {
-        let hooks = agents::installed_hooks(self.agent).into_iter();
-        self.parsed(|settings| {
-            Ok(hooks.filter(|hook| !settings.is_wrapped(hook)).map(|hook| (hook, settings.command(hook))).collect())
+    pub(in crate::commands::client) fn installed_commands(&self) -> HookResult<Vec<(&'static str, Option<String>)>> {
+        let hooks = agents::hooks_to_install(self.agent).into_iter();
+        self.with_parsed_settings(|settings| {
+            Ok(hooks
+                .filter(|hook| !settings.is_wrapped_by_user_command(hook))
+                .map(|hook| (hook, settings.handler_command(hook)))
+                .collect())
         })
     }
 
     /// Returns a sentence that names the hooks which the user's own commands run, if there are any.
     pub(in crate::commands::client) fn wrapper_note(&self) -> HookResult<Option<String>> {
-        let hooks = agents::installed_hooks(self.agent).into_iter();
-        let wrapped: Vec<_> = self.parsed(|settings| Ok(hooks.filter(|hook| settings.is_wrapped(hook)).collect()))?;
+        let hooks = agents::hooks_to_install(self.agent).into_iter();
+        let wrapped: Vec<_> = self.with_parsed_settings(|settings| {
+            Ok(hooks.filter(|hook| settings.is_wrapped_by_user_command(hook)).collect())
+        })?;
         let path = self.path.display();
         let note =
             format!("Your own commands in {path} run aep-relay for {}, and stay as they are.", wrapped.join(", "));
@@ -103,31 +116,31 @@ impl HookSettingsFile {
 
     /// Returns the setting that turns all hooks off, if the file has one.
     pub(in crate::commands::client) fn disabling_setting(&self) -> HookResult<Option<&'static str>> {
-        self.parsed(|settings| Ok(settings.disabling_setting()))
+        self.with_parsed_settings(|settings| Ok(settings.disabling_setting()))
     }
 
     /// Writes `text`, and returns whether there was any.
     pub(super) fn write(&self, text: Option<&str>) -> Result<bool, String> {
-        let written = text.map(|text| replace(&self.path, text, None)).transpose();
-        written.map(|written| written.is_some()).map_err(|error| self.failure(&error.to_string()))
+        let written = text.map(|text| replace_atomically(&self.path, text, None)).transpose();
+        written.map(|written| written.is_some()).map_err(|error| self.error_message(&error.to_string()))
     }
 }
 
 /// Returns the shell command that `command` installs, without its guard.
 fn command_line(command: &HookCommand, program: &Path, token: &Path) -> HookResult<String> {
-    let mut line = format!("{} hook {}", shell_path(program)?, command.agent.name());
-    line += &format!(" --url {} --token-file {}", shell_word(&command.url.to_string()), shell_path(token)?);
+    let mut line = format!("{} hook {}", shell_quote_path(program)?, command.agent.name());
+    line += &format!(" --url {} --token-file {}", shell_quote(&command.url.to_string()), shell_quote_path(token)?);
     if let Some(file) = &command.tls_ca {
-        line += &format!(" --tls-ca {}", shell_path(file)?);
+        line += &format!(" --tls-ca {}", shell_quote_path(file)?);
     }
     if let HookAction::Install(flags) = &command.action {
-        line.extend(flags.iter().map(|word| format!(" {}", shell_word(word))));
+        line.extend(flags.iter().map(|word| format!(" {}", shell_quote(word))));
     }
     Ok(line)
 }
 
 /// Returns the JSON of the handler that runs `line` for `hook`.
-fn handler(hook: &str, command: &HookCommand, line: &str) -> HookResult<String> {
+fn handler_json(hook: &str, command: &HookCommand, line: &str) -> HookResult<String> {
     let mut members = format!(r#""type": "command", "command": {}"#, String::from_utf8(quoted(line))?);
     if matches!(hook, "PermissionRequest" | "Elicitation") {
         let timeout = agents::timeout_setting(command.agent, command.wait + command.timeout * 2 + TIMEOUT_MARGIN);

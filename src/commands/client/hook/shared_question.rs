@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use simd_json::{OwnedValue, json};
 
+use super::answer_wait::{STOPPED, poll_interval, wait_for_answer};
 use super::codex_daemon::{ApprovalKind, ApprovalRequest, CodexDaemon};
 use super::content::ContentPolicy;
-use super::mapping::{HookInput, prose_of, text_of};
-use super::presence::DeskState;
+use super::event_mapping::{HookInput, read_display_text_member, read_text_member};
+use super::presence::PresenceSnapshot;
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
-use super::session::{AskedCall, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles};
-use super::waiting::{STOPPED, poll_interval, wait_for_answer};
-use super::{HookResult, listener, read_input, send, watchdog};
+use super::session::{CallAwaitingPermission, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles};
+use super::{HookResult, listener, read_input, send_backlog_and_own_events, watchdog};
 use crate::commands::client::link::RelayLink;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::wire::json::{scan, value_at};
@@ -37,12 +37,12 @@ const UNMATCHED: &str = "Codex's prompt asks something other than its hook repor
 #[derive(Serialize, Deserialize)]
 struct QuestionHandover {
     socket: PathBuf,
-    call: AskedCall,
-    desk: Option<DeskState>,
+    call: CallAwaitingPermission,
+    desk: Option<PresenceSnapshot>,
 }
 
 /// Starts the background process for a question, if Codex's daemon can take its answer. Returns whether it did.
-pub(super) fn hand_over(
+pub(super) fn hand_over_to_background(
     command: &HookCommand,
     input: &HookInput<'_>,
     agent: &AgentProcess,
@@ -50,10 +50,10 @@ pub(super) fn hand_over(
     files: &SessionFiles,
 ) -> bool {
     let start = || -> Option<()> {
-        let kind = expected_kind(input)?;
+        let kind = expected_approval_kind(input)?;
         let socket = agent.daemon_socket()?;
         // The rest of the hook's time is needed to ask in the usual way if the daemon does not respond.
-        CodexDaemon::join(&socket, &text_of(input.root, "session_id")?, command.timeout / 2).ok()?;
+        CodexDaemon::join_thread(&socket, &read_text_member(input.root, "session_id")?, command.timeout / 2).ok()?;
         let mut session = files.lock(false).ok()?;
         let call = session.claim_call(input, kind == ApprovalKind::McpTool)?;
         session.save().ok()?;
@@ -67,13 +67,13 @@ pub(super) fn hand_over(
 }
 
 /// Returns the kind of request that the daemon will send for a hook, if that request can be shared.
-fn expected_kind(input: &HookInput<'_>) -> Option<ApprovalKind> {
+fn expected_approval_kind(input: &HookInput<'_>) -> Option<ApprovalKind> {
     // The terminal keeps a subagent's prompt open after another client has answered it.
-    if input.agent != CodingAgent::Codex || input.name != "PermissionRequest" || !input.subagent().is_empty() {
+    if input.agent != CodingAgent::Codex || input.name != "PermissionRequest" || !input.subagent_id().is_empty() {
         return None;
     }
-    let description = text_of(input.root.member("tool_input")?, "description").unwrap_or_default();
-    match input.tool().as_str() {
+    let description = read_text_member(input.root.member("tool_input")?, "description").unwrap_or_default();
+    match input.tool_name().as_str() {
         "Bash" if description.starts_with("network-access") => None,
         "Bash" => Some(ApprovalKind::Command),
         "apply_patch" => Some(ApprovalKind::FileChange),
@@ -82,7 +82,7 @@ fn expected_kind(input: &HookInput<'_>) -> Option<ApprovalKind> {
 }
 
 /// Returns whether the daemon's request is exactly the one that the hook has reported.
-fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, call: &AskedCall) -> bool {
+fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, call: &CallAwaitingPermission) -> bool {
     let asked = &request.parameters;
     let Some(arguments) = input.root.member("tool_input") else { return false };
     let is_same_call = asked.item_id.as_ref() == Some(&call.item);
@@ -90,7 +90,10 @@ fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, call: &Aske
         ApprovalKind::Command => {
             let script = asked.command.as_deref().and_then(shlex::split).and_then(|mut words| words.pop());
             let is_whole_command = asked.approval_id.is_none() && asked.network_approval_context.is_none();
-            is_same_call && is_whole_command && script == text_of(arguments, "command") && asked.cwd == input.directory
+            is_same_call
+                && is_whole_command
+                && script == read_text_member(arguments, "command")
+                && asked.cwd == input.directory
         }
         ApprovalKind::FileChange => is_same_call && asked.grant_root.is_none(),
         // This request has no call id. A hook's name for a tool has underscores instead of other punctuation.
@@ -99,11 +102,11 @@ fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, call: &Aske
             let tool = format!("mcp__{server}__{}", mcp.tool_name.as_deref().unwrap_or_default());
             let plain = |name: &str| name.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
             let reported = simd_json::to_owned_value(&mut arguments.text.as_bytes().to_vec()).ok();
-            plain(&tool) == plain(&input.tool()) && reported == Some(mcp.tool_params.clone().unwrap_or(json!({})))
+            plain(&tool) == plain(&input.tool_name()) && reported == Some(mcp.tool_params.clone().unwrap_or(json!({})))
         }),
         ApprovalKind::Other => false,
     };
-    is_same && Some(request.kind) == expected_kind(input) && asked.turn_id == input.turn()
+    is_same && Some(request.kind) == expected_approval_kind(input) && asked.turn_id == input.turn_id()
 }
 
 /// Serves the question on standard input until one side has answered it.
@@ -115,14 +118,14 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let mut input = HookInput::new(command, root)?;
     input.directory = call.directory.clone().or(input.directory);
     let policy = ContentPolicy::new(command, config);
-    let mut question = AgentQuestion::of(&input, &policy).ok_or("the input is not a question")?;
+    let mut question = AgentQuestion::from_hook(&input, &policy).ok_or("the input is not a question")?;
     question.desk = desk;
     let files = SessionFiles::new(command, &input.session)?;
-    let link = RelayLink::configured(&command.url, config);
+    let link = RelayLink::from_config(&command.url, config);
     let shared = SharedQuestion { command, link, policy, files, input, call, question };
 
-    let thread = text_of(root, "session_id").unwrap_or_default();
-    let Ok(mut daemon) = CodexDaemon::join(&socket, &thread, DAEMON_TIMEOUT) else {
+    let thread = read_text_member(root, "session_id").unwrap_or_default();
+    let Ok(mut daemon) = CodexDaemon::join_thread(&socket, &thread, DAEMON_TIMEOUT) else {
         return shared.leave_to_terminal(NO_DAEMON);
     };
     match shared.await_request(&mut daemon)? {
@@ -148,7 +151,7 @@ struct SharedQuestion<'a> {
     policy: ContentPolicy,
     files: SessionFiles,
     input: HookInput<'a>,
-    call: AskedCall,
+    call: CallAwaitingPermission,
     question: AgentQuestion,
 }
 
@@ -160,7 +163,7 @@ impl SharedQuestion<'_> {
             if daemon.poll().is_err() {
                 return Ok(RequestSearch::Failed(NO_DAEMON));
             }
-            let mut pending = daemon.pending().iter();
+            let mut pending = daemon.pending_requests().iter();
             if let Some(request) = pending.find(|request| is_same_request(request, &self.input, &self.call)) {
                 return Ok(RequestSearch::Found(request.id.clone()));
             }
@@ -170,10 +173,10 @@ impl SharedQuestion<'_> {
             }
             // The counts differ for a moment while another question begins or ends.
             let questions = session.questions().iter().filter(|open| open.is_unanswered()).count();
-            let mut items = daemon.pending().iter().map(|request| request.parameters.item_id.as_deref());
+            let mut items = daemon.pending_requests().iter().map(|request| request.parameters.item_id.as_deref());
             let may_be_ours =
-                items.any(|item| item.is_none_or(|item| item == self.call.item || !session.has_item(item)));
-            if !may_be_ours || daemon.pending().len() <= questions {
+                items.any(|item| item.is_none_or(|item| item == self.call.item || !session.has_codex_item(item)));
+            if !may_be_ours || daemon.pending_requests().len() <= questions {
                 all_matched = Instant::now();
             } else if all_matched.elapsed() > UNMATCHED_TIME {
                 return Ok(RequestSearch::Failed(UNMATCHED));
@@ -198,7 +201,7 @@ impl SharedQuestion<'_> {
         if !session.has_call(&self.call) {
             return Ok(());
         }
-        let id = session.queue_shared(&self.input, &self.question, &self.call, self.command.shared_wait);
+        let id = session.queue_shared_question(&self.input, &self.question, &self.call, self.command.shared_wait);
         let _mark = self.files.mark_waiting(&id)?;
         listener::start(&self.files, &self.input.session)?;
         let mut saved = session.save()?;
@@ -216,9 +219,9 @@ impl SharedQuestion<'_> {
             return self.await_answer_in_terminal(daemon, request, &id);
         };
         let answer = value_at(&answer, 0).ok_or("the stored answer is not valid JSON")?;
-        let is_allowed = text_of(answer, "option").as_deref() == Some("allow");
+        let is_allowed = read_text_member(answer, "option").as_deref() == Some("allow");
         daemon
-            .answer(request, is_allowed, prose_of(answer, "text").as_deref())
+            .answer_request(request, is_allowed, read_display_text_member(answer, "text").as_deref())
             .or_else(|_| self.leave_to_terminal(NO_DAEMON))
     }
 
@@ -250,7 +253,9 @@ impl SharedQuestion<'_> {
 
     /// Publishes events. While the relay is down, no later hook comes to send them, so another process keeps trying.
     fn send(&self, saved: &SavedEvents) {
-        if !saved.events.is_empty() && send(self.command, &self.link, &self.files, saved, &self.policy).is_err() {
+        if !saved.events.is_empty()
+            && send_backlog_and_own_events(self.command, &self.link, &self.files, saved, &self.policy).is_err()
+        {
             watchdog::send_backlog_in_background();
         }
     }

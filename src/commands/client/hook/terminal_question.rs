@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::content::ContentPolicy;
-use super::mapping::HookInput;
+use super::event_mapping::HookInput;
 use super::question::{AgentQuestion, NO_DECISION};
 use crate::ops::config::CodingAgent;
 
@@ -12,27 +12,30 @@ pub(super) const CODEX_INPUT_TOOL: &str = "request_user_input";
 /// The tools whose `requiresUserInteraction` makes Qwen Code ignore a hook's approval.
 const QWEN_CODE_INTERACTIVE_TOOLS: [&str; 3] = ["ask_user_question", "exit_plan_mode", "propose_goal"];
 
-/// Returns the question that a hook asks, if it asks one. Extends [`AgentQuestion::of`] by this module's questions.
-pub(super) fn question_of(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<AgentQuestion> {
-    let notification = input.word("notification_type");
+/// Returns the question that a hook asks, if it asks one. Extends [`AgentQuestion::from_hook`] by this module's questions.
+pub(super) fn question_from_hook(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<AgentQuestion> {
+    let notification = input.identifier_member("notification_type");
     match (input.agent, input.name.as_str(), notification.as_deref()) {
-        (CodingAgent::Codex, "PreToolUse", _) if input.tool() == CODEX_INPUT_TOOL => Some(
-            AgentQuestion::input(input, policy, Some(input.tool()), codex_questions(input)).in_terminal(NO_DECISION),
+        (CodingAgent::Codex, "PreToolUse", _) if input.tool_name() == CODEX_INPUT_TOOL => Some(
+            AgentQuestion::new_input(input, policy, Some(input.tool_name()), format_codex_questions(input))
+                .into_terminal_only(NO_DECISION),
         ),
-        (CodingAgent::ClaudeCode, "Notification", Some("agent_needs_input" | "elicitation_url_dialog")) => {
-            Some(AgentQuestion::input(input, policy, None, input.text("message")).in_terminal(NO_DECISION))
-        }
-        (CodingAgent::QwenCode, "PermissionRequest", _) if QWEN_CODE_INTERACTIVE_TOOLS.contains(&&*input.tool()) => {
-            let mut question = AgentQuestion::of(input, policy)?;
+        (CodingAgent::ClaudeCode, "Notification", Some("agent_needs_input" | "elicitation_url_dialog")) => Some(
+            AgentQuestion::new_input(input, policy, None, input.text_member("message")).into_terminal_only(NO_DECISION),
+        ),
+        (CodingAgent::QwenCode, "PermissionRequest", _)
+            if QWEN_CODE_INTERACTIVE_TOOLS.contains(&&*input.tool_name()) =>
+        {
+            let mut question = AgentQuestion::from_hook(input, policy)?;
             question.terminal_only.get_or_insert(NO_DECISION);
             Some(question)
         }
-        _ => AgentQuestion::of(input, policy),
+        _ => AgentQuestion::from_hook(input, policy),
     }
 }
 
 /// Returns the questions of a [`CODEX_INPUT_TOOL`] call as text, with one line for each choice.
-fn codex_questions(input: &HookInput<'_>) -> Option<String> {
+fn format_codex_questions(input: &HookInput<'_>) -> Option<String> {
     #[derive(Deserialize)]
     struct CodexQuestions {
         questions: Vec<CodexQuestion>,

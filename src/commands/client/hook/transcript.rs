@@ -11,7 +11,7 @@ use memchr::{memchr, memmem, memrchr};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::mapping::HookInput;
+use super::event_mapping::HookInput;
 use crate::ops::config::CodingAgent;
 
 /// How much of the transcript's end is read first. The records that end a turn must lie within it.
@@ -36,8 +36,8 @@ pub(super) struct TurnFailure {
 }
 
 /// Returns the path of the transcript, if the hook is one of Codex.
-pub(super) fn path(input: &HookInput<'_>) -> Option<String> {
-    input.text("transcript_path").filter(|_| input.agent == CodingAgent::Codex)
+pub(super) fn codex_transcript_path(input: &HookInput<'_>) -> Option<String> {
+    input.text_member("transcript_path").filter(|_| input.agent == CodingAgent::Codex)
 }
 
 /// Returns whether the hook is a permission request that Codex's own reviewer decides instead of a person.
@@ -47,8 +47,8 @@ pub(super) fn is_reviewed_automatically(input: &HookInput<'_>) -> bool {
         approvals_reviewer: Option<String>,
         approval_policy: Option<NameOrDetails>,
     }
-    let Some(path) = path(input).filter(|_| input.name == "PermissionRequest") else { return false };
-    let search = |bytes| last_payload::<TurnContext>(&path, bytes, "turn_context", "turn_context");
+    let Some(path) = codex_transcript_path(input).filter(|_| input.name == "PermissionRequest") else { return false };
+    let search = |bytes| read_last_payload::<TurnContext>(&path, bytes, "turn_context", "turn_context");
     let Some(context) = [TAIL_BYTES, TURN_BYTES_MAX / 16, TURN_BYTES_MAX].into_iter().find_map(search) else {
         return false;
     };
@@ -58,7 +58,7 @@ pub(super) fn is_reviewed_automatically(input: &HookInput<'_>) -> bool {
 }
 
 /// Returns the error with which `turn` has ended, if it is the last turn that has ended. Codex has no hook for that.
-pub(super) fn failure(path: &str, turn: &str) -> Option<TurnFailure> {
+pub(super) fn read_turn_failure(path: &str, turn: &str) -> Option<TurnFailure> {
     #[derive(Deserialize)]
     struct TurnEnd {
         turn_id: String,
@@ -69,7 +69,7 @@ pub(super) fn failure(path: &str, turn: &str) -> Option<TurnFailure> {
         message: String,
         codex_error_info: Option<NameOrDetails>,
     }
-    let end: TurnEnd = last_payload(path, TAIL_BYTES, "event_msg", "task_complete")?;
+    let end: TurnEnd = read_last_payload(path, TAIL_BYTES, "event_msg", "task_complete")?;
     let error = end.error.filter(|_| end.turn_id == turn)?;
     // The code is published at every capture level, so it must not be free text.
     let is_code = |name: &str| name.len() <= 64 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
@@ -87,8 +87,10 @@ pub(super) fn began_in_terminal(input: &HookInput<'_>) -> Option<bool> {
         originator: String,
     }
     let mut line = Vec::new();
-    BufReader::new(open(&path(input)?)?.take(FIRST_RECORD_BYTES_MAX)).read_until(b'\n', &mut line).ok()?;
-    Some(payload::<SessionOrigin>(&line, "session_meta")?.originator == "codex-tui")
+    BufReader::new(open_regular_file(&codex_transcript_path(input)?)?.take(FIRST_RECORD_BYTES_MAX))
+        .read_until(b'\n', &mut line)
+        .ok()?;
+    Some(parse_payload::<SessionOrigin>(&line, "session_meta")?.originator == "codex-tui")
 }
 
 /// A variant of one of Codex's enums. Only a variant without fields is written as its name.
@@ -100,18 +102,18 @@ enum NameOrDetails {
 }
 
 /// Opens a regular file. Opening a pipe could block.
-fn open(path: &str) -> Option<File> {
+fn open_regular_file(path: &str) -> Option<File> {
     Path::new(path).is_file().then(|| File::open(path).ok())?
 }
 
-fn payload<T: DeserializeOwned>(line: &[u8], kind: &str) -> Option<T> {
+fn parse_payload<T: DeserializeOwned>(line: &[u8], kind: &str) -> Option<T> {
     let record: TranscriptRecord<T> = simd_json::from_slice(&mut line.to_vec()).ok()?;
     (record.kind == kind).then_some(record.payload)
 }
 
 /// Returns the payload of the last record of this `kind` in which a `type` is `marker`. Reads the last `bytes_max`.
-fn last_payload<T: DeserializeOwned>(path: &str, bytes_max: u64, kind: &str, marker: &str) -> Option<T> {
-    let file = open(path)?;
+fn read_last_payload<T: DeserializeOwned>(path: &str, bytes_max: u64, kind: &str, marker: &str) -> Option<T> {
+    let file = open_regular_file(path)?;
     let length = file.metadata().ok()?.len();
     let start = length.saturating_sub(bytes_max);
     let mut tail = vec![0; usize::try_from(length - start).ok()?];
@@ -122,7 +124,7 @@ fn last_payload<T: DeserializeOwned>(path: &str, bytes_max: u64, kind: &str, mar
         let found = memmem::rfind(rest, marker.as_bytes())?;
         let line_start = memrchr(b'\n', &rest[..found]).map_or(0, |end| end + 1);
         let line_end = memchr(b'\n', &rest[found..]).map_or(rest.len(), |end| found + end);
-        if let Some(payload) = payload(&rest[line_start..line_end], kind) {
+        if let Some(payload) = parse_payload(&rest[line_start..line_end], kind) {
             return Some(payload);
         }
         rest = &rest[..line_start];

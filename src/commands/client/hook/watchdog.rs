@@ -8,11 +8,11 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
 use std::{env, io, thread};
 
-use crate::commands::client::notice;
+use crate::commands::client::print_notice;
 
 /// Explains a failure and exits with the status that lets the agent continue.
-pub(super) fn give_up(reason: &str) -> ! {
-    notice(&format!("hook: {reason}"));
+pub(super) fn log_and_exit(reason: &str) -> ! {
+    print_notice(&format!("hook: {reason}"));
     process::exit(0)
 }
 
@@ -55,13 +55,13 @@ impl HookWatchdog {
                 send_backlog_in_background();
                 limit.1 += "; unsent events are kept";
             }
-            give_up(&limit.1)
+            log_and_exit(&limit.1)
         })?;
         Ok(watchdog)
     }
 
     /// Replaces the limit with one that starts now.
-    pub(super) fn allow(&self, time: Duration, reason: String) {
+    pub(super) fn reset_timeout(&self, time: Duration, reason: String) {
         let _already_exiting = self.limits.send((time, reason));
     }
 

@@ -5,7 +5,7 @@ use sha2::{Digest, Sha256};
 
 use crate::base::time::whole_ms;
 use crate::commands::client::attributes::{EventAttributes, readable_text};
-use crate::commands::terminal::printable;
+use crate::commands::terminal::escape_unprintable;
 use crate::ops::config::{NotifyCommand, NotifyFormat};
 use crate::relay::event::{Attribute, Event, Position};
 use crate::relay::questions::rules::{self, QuestionStage, QuestionView};
@@ -94,7 +94,7 @@ pub(super) struct Alert {
 
 impl Alert {
     /// Describes an event that happened at `began_ms`. `name` is its session's name, if that is known.
-    pub(super) fn read(
+    pub(super) fn from_event(
         event: &Event<'_>,
         kind: AlertKind,
         name: Option<&str>,
@@ -111,7 +111,7 @@ impl Alert {
             _ => member("prompt"),
         };
         let expires_ms = member("expires_at").and_then(|expiry| expiry_ms(&attrs.time, &expiry.string()?, began_ms));
-        let session = name.map_or_else(|| shown_name(&attrs.session), str::to_owned);
+        let session = name.map_or_else(|| display_name(&attrs.session), str::to_owned);
         let given = |attribute| event.attribute(attribute).unwrap_or_default().to_owned();
         Self {
             key: event_key(text),
@@ -126,8 +126,8 @@ impl Alert {
             epoch: event.epoch(),
             seq: event.seq().unwrap_or(0),
             moved_seq: None,
-            who: format!("{} in {session}", shown_name(&attrs.agent)),
-            detail: detail.map(|detail| shown(&readable_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
+            who: format!("{} in {session}", display_name(&attrs.agent)),
+            detail: detail.map(|detail| display_text(&readable_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
             began_ms,
             due_ms: began_ms + if kind.is_question() { whole_ms(command.after) } else { 0 },
@@ -143,12 +143,12 @@ impl Alert {
     }
 
     /// Returns the agent's name if `who` shows the session's id instead of a name.
-    pub(super) fn agent_before_session_id(&self) -> Option<&str> {
-        self.who.strip_suffix(&shown_name(&self.session))?.strip_suffix(" in ")
+    pub(super) fn agent_if_session_unnamed(&self) -> Option<&str> {
+        self.who.strip_suffix(&display_name(&self.session))?.strip_suffix(" in ")
     }
 
     /// Returns whether this is the question that a session's event asks, moves or announces.
-    pub(super) fn is_question_of(&self, session: &str, id: &str) -> bool {
+    pub(super) fn matches_question(&self, session: &str, id: &str) -> bool {
         self.kind.is_question() && self.session == session && self.ids().any(|own| own == id)
     }
 
@@ -166,7 +166,7 @@ impl Alert {
     }
 
     /// Describes a question to the closing rules.
-    pub(super) fn view(&self) -> QuestionView<'_> {
+    pub(super) fn question_view(&self) -> QuestionView<'_> {
         let stage = match self.kind {
             AlertKind::InTerminal => QuestionStage::Terminal,
             AlertKind::HandedOver => QuestionStage::Moved,
@@ -190,7 +190,7 @@ impl Alert {
     }
 
     /// Returns the bytes of the fields whose length an agent controls.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn variable_size_bytes(&self) -> usize {
         [&self.id, &self.session, &self.run, &self.call, &self.tool, &self.prompt_start, &self.event]
             .into_iter()
             .chain(&self.other_ids)
@@ -207,32 +207,32 @@ pub(super) fn event_key(text: &str) -> String {
 }
 
 /// Returns an event's string attribute, or "" if it has none. As in an [`Event`], a lone surrogate stays escaped.
-pub(super) fn attribute(text: &str, name: &str) -> String {
+pub(super) fn string_attribute(text: &str, name: &str) -> String {
     let value = value_at(text.trim_start(), 0).and_then(|event| event.member(name));
     let raw = value.and_then(|value| value.raw_string()).unwrap_or_default();
     unescape(raw).unwrap_or(raw.into()).into_owned()
 }
 
-fn shown_name(name: &str) -> String {
-    shown(name, NAME_BYTES_MAX)
+fn display_name(name: &str) -> String {
+    display_text(name, NAME_BYTES_MAX)
 }
 
 /// Returns `text` on one line, with invisible characters escaped, and truncated after `bytes_max` bytes.
-fn shown(text: &str, bytes_max: usize) -> String {
+fn display_text(text: &str, bytes_max: usize) -> String {
     let start = &text[..text.floor_char_boundary(bytes_max)];
-    let line = printable(&start.replace('\n', " ↵ ")).into_owned();
+    let line = escape_unprintable(&start.replace('\n', " ↵ ")).into_owned();
     let end = line.floor_char_boundary(bytes_max);
     if start.len() == text.len() && end == line.len() { line } else { format!("{}…", &line[..end]) }
 }
 
 /// Parses a time as the relay does. A time before 1970 counts as invalid.
 fn parse_time_ms(text: &str) -> Option<u64> {
-    u64::try_from(timestamp::unix_ms(text)?).ok()
+    u64::try_from(timestamp::parse_unix_ms(text)?).ok()
 }
 
 /// Parses a time that has a zone, or a Unix time. A time before 1970 counts as invalid.
 pub(super) fn parse_zoned_time_ms(text: &str) -> Option<u64> {
-    u64::try_from(timestamp::zoned_unix_ms(text)?).ok()
+    u64::try_from(timestamp::parse_zoned_unix_ms(text)?).ok()
 }
 
 /// Returns when a question that began at `began_ms` expires, on this machine's clock.
@@ -250,6 +250,6 @@ fn expiry_ms(time: &str, expires_at: &str, began_ms: u64) -> Option<u64> {
 /// Returns the label in a `session.started` event, or else the last part of its working directory.
 pub(super) fn session_name(attrs: &EventAttributes<'_>) -> Option<String> {
     let member = |name| attrs.data?.member(name).map(readable_text).filter(|text| !text.is_empty());
-    let directory = || Some(shown_name(member("cwd")?.rsplit('/').find(|part| !part.is_empty())?));
-    member("label").map(|label| shown_name(&label)).or_else(directory)
+    let directory = || Some(display_name(member("cwd")?.rsplit('/').find(|part| !part.is_empty())?));
+    member("label").map(|label| display_name(&label)).or_else(directory)
 }

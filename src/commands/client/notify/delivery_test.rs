@@ -13,8 +13,8 @@ use sha2::{Digest, Sha256};
 use super::destination::{Destination, PostOutcome, read_secret};
 use super::message::HumanMessage;
 use crate::commands::client::attributes::EventAttributes;
-use crate::commands::client::notice;
-use crate::commands::client::user_files::{read_text, replace};
+use crate::commands::client::print_notice;
+use crate::commands::client::user_files::{read_text, replace_atomically};
 use crate::ops::config::{NotifyCommand, SecretSource};
 
 /// An agent's name completes the test session's name, which the watch page then hides. The first word keeps it apart
@@ -49,7 +49,7 @@ pub(in crate::commands::client) struct DeliveryTestFile {
 
 impl DeliveryTestFile {
     /// Returns `None` unless the command has a state file and reads its destination from a regular file.
-    pub(in crate::commands::client) fn of(command: &NotifyCommand) -> Option<Self> {
+    pub(in crate::commands::client) fn for_command(command: &NotifyCommand) -> Option<Self> {
         let path = command.state.as_ref()?.with_added_extension("test");
         // A pipe can be read only once.
         let source = command.to.as_ref().filter(|to| matches!(to, SecretSource::File(file) if file.is_file()))?;
@@ -68,38 +68,38 @@ impl DeliveryTestFile {
 
     pub(in crate::commands::client) fn write(&self, stage: DeliveryStage) -> io::Result<()> {
         let record = DeliveryTestRecord { stage, addresses: self.addresses.clone() };
-        replace(&self.path, &simd_json::to_string(&record).map_err(io::Error::other)?, None)
+        replace_atomically(&self.path, &simd_json::to_string(&record).map_err(io::Error::other)?, None)
     }
 
     pub(in crate::commands::client) fn delete(&self) {
         let _already_gone = fs::remove_file(&self.path);
     }
 
-    fn report(&self, stage: DeliveryStage) {
+    fn report_stage(&self, stage: DeliveryStage) {
         if let Err(error) = self.write(stage) {
-            notice(&format!("cannot write the result of a test to {}: {error}", self.path.display()));
+            print_notice(&format!("cannot write the result of a test to {}: {error}", self.path.display()));
         }
     }
 
     /// Returns whether `event` begins a test that `doctor` has requested.
-    pub(super) fn receive(&self, event: &str) -> bool {
+    pub(super) fn accept_test_event(&self, event: &str) -> bool {
         if !EventAttributes::read(event).session.starts_with(TEST_SESSION_PREFIX) {
             return false;
         }
         let Some(request) = self.read().filter(|record| record.stage == DeliveryStage::Requested) else { return false };
         let is_current = request.addresses == self.addresses;
-        self.report(if is_current { DeliveryStage::Received } else { DeliveryStage::OtherAddresses });
+        self.report_stage(if is_current { DeliveryStage::Received } else { DeliveryStage::OtherAddresses });
         is_current
     }
 
     /// Sends the test message unless `doctor` has given up, and returns whether it was delivered.
-    pub(super) fn deliver(&self, command: &NotifyCommand, destination: &Destination) -> bool {
+    pub(super) fn deliver_test_message(&self, command: &NotifyCommand, destination: &Destination) -> bool {
         if self.stage() != Some(DeliveryStage::Received) {
             return false;
         }
         let result = post_test(command, destination);
         let is_delivered = result.is_ok();
-        self.report(result.map_or_else(DeliveryStage::Failed, |()| DeliveryStage::Delivered));
+        self.report_stage(result.map_or_else(DeliveryStage::Failed, |()| DeliveryStage::Delivered));
         is_delivered
     }
 }
@@ -110,7 +110,7 @@ pub(in crate::commands::client) fn send_test(command: &NotifyCommand) -> Result<
 }
 
 fn post_test(command: &NotifyCommand, destination: &Destination) -> Result<(), String> {
-    match destination.post_message(&HumanMessage::test(command.link.as_ref())) {
+    match destination.post_message(&HumanMessage::test_message(command.link.as_ref())) {
         PostOutcome::Delivered => Ok(()),
         PostOutcome::Rejected(status) => Err(format!("the destination refused it with status {status}")),
         PostOutcome::Failed { why, .. } => Err(why),

@@ -13,7 +13,7 @@ use ureq::http::Uri;
 use super::message::HumanMessage;
 use crate::base::text;
 use crate::commands::client::backoff::Backoff;
-use crate::commands::client::notice;
+use crate::commands::client::print_notice;
 use crate::commands::http::{HttpClient, HttpSendError, RelayRequest};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{NotifyCommand, NotifyFormat, SecretSource};
@@ -58,7 +58,7 @@ pub(super) enum PostOutcome {
 }
 
 impl PostOutcome {
-    const fn unanswered(why: String) -> Self {
+    const fn no_response(why: String) -> Self {
         Self::Failed { why, retry_after: None, is_refusal: false }
     }
 }
@@ -81,7 +81,8 @@ impl Destination {
             }
             (path, topic) = (&path[..=root.len()], Some(name.to_owned()));
         }
-        let tls = if origin.is_secure() { https::trusting_system() } else { https::trusting(&[]) };
+        let tls =
+            if origin.is_secure() { https::tls_config_with_system_roots() } else { https::tls_config_with_roots(&[]) };
         Ok(Self {
             http: HttpClient::new(origin, tls),
             target: url.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}")),
@@ -92,20 +93,20 @@ impl Destination {
     }
 
     pub(super) fn post_message(&self, message: &HumanMessage) -> PostOutcome {
-        match self.topic.as_ref().map_or_else(|| message.for_slack(), |topic| message.for_ntfy(topic)) {
+        match self.topic.as_ref().map_or_else(|| message.to_slack_json(), |topic| message.to_ntfy_json(topic)) {
             Ok(body) => self.post(Vec::new(), &body),
-            Err(error) => PostOutcome::unanswered(format!("cannot encode the message: {error}")),
+            Err(error) => PostOutcome::no_response(format!("cannot encode the message: {error}")),
         }
     }
 
     /// Asks ntfy to dismiss the message with this sequence id, and returns the response's status.
-    pub(super) fn clear(&self, sequence_id: &str) -> Result<u16, String> {
+    pub(super) fn clear_ntfy_message(&self, sequence_id: &str) -> Result<u16, String> {
         let (root, query) = self.target.split_at(self.target.find('?').unwrap_or(self.target.len()));
         let target = format!("{root}{}/{sequence_id}/clear{query}", self.topic.as_deref().unwrap_or_default());
         // Some proxies refuse a PUT without `Content-Length`.
         let request = RelayRequest { body: Some(("text/plain", b"")), ..RelayRequest::new("PUT", &target) };
         let response = self.http.send(request, self.authorization.as_deref());
-        response.map(|response| response.status().as_u16()).map_err(|error| describe(&error))
+        response.map(|response| response.status().as_u16()).map_err(|error| describe_send_error(&error))
     }
 
     /// Posts an event with the headers of Standard Webhooks.
@@ -124,7 +125,7 @@ impl Destination {
         headers.extend(self.authorization.as_deref().map(|value| ("authorization", value)));
         let response = match self.http.post_json(&self.target, &headers, body, POST_TIMEOUT) {
             Ok(response) => response,
-            Err(error) => return PostOutcome::unanswered(describe(&error)),
+            Err(error) => return PostOutcome::no_response(describe_send_error(&error)),
         };
         let status = response.status().as_u16();
         let advice = match status {
@@ -137,7 +138,8 @@ impl Destination {
             400..=404 => " (check its URL and the secrets)",
             _ => "",
         };
-        let retry_after = response.headers().get("retry-after").and_then(|value| retry_delay(value.to_str().ok()?));
+        let retry_after =
+            response.headers().get("retry-after").and_then(|value| parse_retry_after(value.to_str().ok()?));
         let why = format!("the destination answered with status {status}{advice}");
         PostOutcome::Failed { why, retry_after, is_refusal: status < 500 && status != 408 && retry_after.is_none() }
     }
@@ -153,20 +155,20 @@ pub(super) struct PostRetries {
 
 impl PostRetries {
     /// Logs an outcome, and returns whether the message is finished. If it is not, sleeps until the next attempt.
-    pub(super) fn settle(&mut self, outcome: PostOutcome) -> Result<bool, &'static str> {
+    pub(super) fn handle_outcome(&mut self, outcome: PostOutcome) -> Result<bool, &'static str> {
         match outcome {
-            PostOutcome::Delivered if self.logged.is_some() => notice("the destination accepts messages again"),
+            PostOutcome::Delivered if self.logged.is_some() => print_notice("the destination accepts messages again"),
             PostOutcome::Delivered => {}
             PostOutcome::Rejected(status) => {
-                notice(&format!("dropped a message, because the destination refused it with status {status}"));
+                print_notice(&format!("dropped a message, because the destination refused it with status {status}"));
             }
             PostOutcome::Gone => return Err("the destination is gone (status 410); use a new URL"),
             PostOutcome::Failed { why, retry_after, .. } => {
                 if self.logged.as_ref() != Some(&why) {
-                    notice(&format!("{why}; trying again"));
+                    print_notice(&format!("{why}; trying again"));
                     self.logged = Some(why);
                 }
-                self.backoff.pause(Some(retry_after.unwrap_or_default().clamp(RETRY_MIN, RETRY_MAX)));
+                self.backoff.sleep(Some(retry_after.unwrap_or_default().clamp(RETRY_MIN, RETRY_MAX)));
                 return Ok(false);
             }
         }
@@ -176,12 +178,12 @@ impl PostRetries {
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date.
-fn retry_delay(value: &str) -> Option<Duration> {
+fn parse_retry_after(value: &str) -> Option<Duration> {
     let until = || httpdate::parse_http_date(value.trim()).ok()?.duration_since(SystemTime::now()).ok();
     value.trim().parse().ok().map(Duration::from_secs).or_else(until)
 }
 
-fn describe(error: &HttpSendError) -> String {
+fn describe_send_error(error: &HttpSendError) -> String {
     let why = match error {
         HttpSendError::Transport(error) if error.to_string().contains("certificate") => {
             "its TLS certificate is not trusted; name its CA in SSL_CERT_FILE".to_owned()
@@ -238,9 +240,9 @@ mod tests {
 
     #[test]
     fn retry_after_is_seconds_or_a_date() {
-        assert_eq!(retry_delay("120"), Some(Duration::from_secs(120)));
+        assert_eq!(parse_retry_after("120"), Some(Duration::from_secs(120)));
         let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(3600));
-        assert!(retry_delay(&date).is_some_and(|delay| (3000..=3600).contains(&delay.as_secs())));
-        assert_eq!((retry_delay("Sun, 06 Nov 1994 08:49:37 GMT"), retry_delay("soon")), (None, None));
+        assert!(parse_retry_after(&date).is_some_and(|delay| (3000..=3600).contains(&delay.as_secs())));
+        assert_eq!((parse_retry_after("Sun, 06 Nov 1994 08:49:37 GMT"), parse_retry_after("soon")), (None, None));
     }
 }

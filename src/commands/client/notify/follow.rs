@@ -3,11 +3,11 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use super::agenda::FeedPhase;
+use super::alert_tracker::FeedPhase;
 use crate::commands::client::backoff::Backoff;
 use crate::commands::client::error::LinkError;
-use crate::commands::client::feed::message::{CursorMark, GapReason, ServerMessage, retry_delay};
-use crate::commands::client::notice;
+use crate::commands::client::feed::message::{GapReason, ReceivedCursor, ServerMessage, parse_retry_delay};
+use crate::commands::client::print_notice;
 use crate::commands::client::tail::subscription::TailSubscription;
 
 /// A feed that lasted this long resets the delay between reconnects.
@@ -16,10 +16,10 @@ const STABLE_TIME: Duration = Duration::from_secs(1);
 /// Receives a feed's events.
 pub(super) trait EventSink {
     /// Receives an event, which may be a repetition.
-    fn event(&mut self, text: &str) -> Result<(), Box<dyn Error>>;
+    fn on_event(&mut self, text: &str) -> Result<(), Box<dyn Error>>;
 
-    /// Receives a cursor that covers only events which [`Self::event`] has received, and the feed's phase.
-    fn checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>>;
+    /// Receives a cursor that covers only events which [`Self::on_event`] has received, and the feed's phase.
+    fn on_checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>>;
 
     /// Returns the cursor at which a first run begins, or `None` to begin with the new events.
     fn first_cursor(&mut self) -> Option<String> {
@@ -27,12 +27,12 @@ pub(super) trait EventSink {
     }
 
     /// Runs before each subscription, once its cursor is known.
-    fn prepare(&mut self) -> Result<(), Box<dyn Error>> {
+    fn before_subscribe(&mut self) -> Result<(), Box<dyn Error>> {
         Ok(())
     }
 
     /// Notes that events may be missing.
-    fn gap(&mut self, _reason: GapReason) {}
+    fn on_gap(&mut self, _reason: GapReason) {}
 }
 
 /// Passes the events after `cursor`, or else the new events, to `sink`. Returns only on a permanent failure.
@@ -45,26 +45,27 @@ pub(super) fn run(
     let mut backoff = Backoff::default();
     loop {
         let began = Instant::now();
-        let (why, retry) = match follower.attempt().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
-            Ok(why) => (why.to_owned(), follower.retry.take()),
-            Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, follower.retry.take()),
-            Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(follower.is_checked) => {
-                (format!("the relay refused the request: {refusal}"), refusal.retry_after)
-            }
-            Err(Ok(error)) => return Err(error.into()),
-            Err(Err(error)) => return Err(error),
-        };
+        let (why, retry) =
+            match follower.connect_and_read().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
+                Ok(why) => (why.to_owned(), follower.retry.take()),
+                Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, follower.retry.take()),
+                Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(follower.is_checked) => {
+                    (format!("the relay refused the request: {refusal}"), refusal.retry_after)
+                }
+                Err(Ok(error)) => return Err(error.into()),
+                Err(Err(error)) => return Err(error),
+            };
         if let Some(cursor) = &follower.cursor {
-            follower.sink.checkpoint(cursor, FeedPhase::Disconnected)?;
+            follower.sink.on_checkpoint(cursor, FeedPhase::Disconnected)?;
         }
         if !follower.is_lost {
             follower.is_lost = true;
-            notice(&format!("{why}; trying again"));
+            print_notice(&format!("{why}; trying again"));
             if began.elapsed() >= STABLE_TIME {
                 backoff.reset();
             }
         }
-        backoff.pause(retry);
+        backoff.sleep(retry);
     }
 }
 
@@ -82,7 +83,7 @@ struct CursorFollower<'a, 'link> {
 
 impl CursorFollower<'_, '_> {
     /// Connects, and reads until the relay ends the feed. Returns the reason.
-    fn attempt(&mut self) -> Result<&'static str, Box<dyn Error>> {
+    fn connect_and_read(&mut self) -> Result<&'static str, Box<dyn Error>> {
         if !self.is_checked && !self.subscription.offers_cursors()? {
             return Err(
                 "notify needs a relay that offers cursors; check --url, and that a proxy in front of the relay \
@@ -93,39 +94,41 @@ impl CursorFollower<'_, '_> {
         self.is_checked = true;
         let start = match self.cursor.take().or_else(|| self.sink.first_cursor()) {
             Some(cursor) => cursor,
-            None => self.subscription.open_at("now", false)?.1,
+            None => self.subscription.open_at_cursor("now", false)?.1,
         };
         self.cursor = Some(start.clone());
-        self.sink.prepare()?;
-        let (mut feed, mut cursor) = self.subscription.open_at(&start, true)?;
+        self.sink.before_subscribe()?;
+        let (mut feed, mut cursor) = self.subscription.open_at_cursor(&start, true)?;
         let (mut phase, mut why) = (FeedPhase::Replaying, "the relay ended the stream");
-        self.sink.checkpoint(&cursor, phase)?;
+        self.sink.on_checkpoint(&cursor, phase)?;
         loop {
             while let Some((received, parsed)) = feed.next() {
                 match &parsed {
-                    ServerMessage::Event(text) => self.sink.event(text)?,
+                    ServerMessage::Event(text) => self.sink.on_event(text)?,
                     ServerMessage::CursorGap(reason) => {
-                        notice(&format!("gap: {reason}"));
-                        self.sink.gap(*reason);
+                        print_notice(&format!("gap: {reason}"));
+                        self.sink.on_gap(*reason);
                     }
-                    ServerMessage::Dropped(count) => notice(&format!("dropped: {count} events without a session")),
+                    ServerMessage::Dropped(count) => {
+                        print_notice(&format!("dropped: {count} events without a session"))
+                    }
                     ServerMessage::Ending(reason) => why = reason,
                     ServerMessage::Gap { .. } | ServerMessage::Other => {}
                 }
-                self.retry = retry_delay(received).or(self.retry);
-                let Some(mark) = CursorMark::read(received, &parsed) else { continue };
+                self.retry = parse_retry_delay(received).or(self.retry);
+                let Some(mark) = ReceivedCursor::from_message(received, &parsed) else { continue };
                 let is_ending = matches!(parsed, ServerMessage::Ending(_));
                 let goes_live = mark.ends_replay && !is_ending && phase != FeedPhase::Live;
                 if goes_live {
                     (phase, self.is_lost) = (FeedPhase::Live, false);
                 }
                 cursor = mark.cursor.into_owned();
-                self.sink.checkpoint(self.cursor.insert(cursor), phase)?;
+                self.sink.on_checkpoint(self.cursor.insert(cursor), phase)?;
                 if goes_live {
-                    notice("watching the relay");
+                    print_notice("watching the relay");
                 }
             }
-            if !feed.wait()? {
+            if !feed.wait_for_input()? {
                 return Ok(why);
             }
         }

@@ -41,7 +41,7 @@ impl HumanMessage {
         let parts = parts.map(|(count, one, many)| format!("{count} {}", if count == 1 { one } else { many }));
         let mut listed: Vec<Alert> = questions.iter().chain(&runs).take(LINES_MAX).copied().cloned().collect();
         add_names(&mut listed);
-        let mut lines: Vec<String> = listed.iter().map(line).collect();
+        let mut lines: Vec<String> = listed.iter().map(alert_line).collect();
         match alerts {
             [only] if !only.detail.is_empty() => lines.push(only.detail.clone()),
             _ if alerts.len() > LINES_MAX => lines.push(format!("and {} more", alerts.len() - LINES_MAX)),
@@ -68,7 +68,7 @@ impl HumanMessage {
     }
 
     /// Encodes the message for ntfy's JSON API.
-    pub(super) fn for_ntfy(&self, topic: &str) -> simd_json::Result<String> {
+    pub(super) fn to_ntfy_json(&self, topic: &str) -> simd_json::Result<String> {
         #[derive(Serialize)]
         struct NtfyPublication<'a> {
             topic: &'a str,
@@ -87,7 +87,7 @@ impl HumanMessage {
     }
 
     /// Returns the message with which `setup` and `doctor` test a destination.
-    pub(super) fn test(page: Option<&RelayUrl>) -> Self {
+    pub(super) fn test_message(page: Option<&RelayUrl>) -> Self {
         Self {
             title: "Test notification".to_owned(),
             body: "aep-relay will tell you here when an agent waits or fails.".to_owned(),
@@ -97,7 +97,7 @@ impl HumanMessage {
     }
 
     /// Encodes the message for a Slack incoming webhook. Slack parses neither markup nor mentions in `plain_text`.
-    pub(super) fn for_slack(&self) -> simd_json::Result<String> {
+    pub(super) fn to_slack_json(&self) -> simd_json::Result<String> {
         #[derive(Serialize)]
         struct SlackPayload<'a> {
             /// The text of the push notification. Slack would parse it, so it is only the title.
@@ -130,7 +130,7 @@ impl HumanMessage {
     }
 }
 
-fn line(alert: &Alert) -> String {
+fn alert_line(alert: &Alert) -> String {
     let what = match alert.kind {
         AlertKind::Question => "is waiting for an answer",
         AlertKind::InTerminal | AlertKind::HandedOver => "is waiting in the terminal",

@@ -1,9 +1,9 @@
 //! `aep-relay notify`: follows a relay, and posts to ntfy, Slack or a webhook when an agent waits or a run ends.
 //!
-//! One thread follows the relay's cursor (`follow.rs`) and updates the agenda (`agenda.rs`), which lists what is still
+//! One thread follows the relay's cursor (`follow.rs`) and updates the agenda (`alert_tracker.rs`), which lists what is still
 //! to be reported. A second thread sends what is due. It consults the agenda again before each retry, so a question
-//! that is answered during an outage of the destination is never sent. A third thread holds questions (`hold.rs`).
-//! A fourth clears the ntfy messages of closed questions (`clear.rs`).
+//! that is answered during an outage of the destination is never sent. A third thread holds questions (`question_hold.rs`).
+//! A fourth clears the ntfy messages of closed questions (`ntfy_clear.rs`).
 //!
 //! The relay's list of open questions corrects the agenda after a gap, and at a first start with `--state`
 //! (`open_questions.rs`).
@@ -13,17 +13,17 @@
 //!
 //! Invariant: no log line or error contains the destination's URL, its response or a signing secret.
 
-mod agenda;
 mod alert;
-mod clear;
+mod alert_tracker;
 pub(super) mod delivery_test;
 mod destination;
 mod follow;
-mod hold;
 mod message;
-mod names;
+mod ntfy_clear;
 mod open_questions;
 mod presence;
+mod question_hold;
+mod session_names;
 mod state;
 
 use std::error::Error;
@@ -36,19 +36,19 @@ use super::attributes::EventAttributes;
 use super::attributes::PRESENCE;
 use super::feed::message::GapReason;
 use super::link::RelayLink;
-use super::tail::recent::RecentEvents;
+use super::tail::dedup::RecentEvents;
 use super::tail::subscription::TailSubscription;
-use super::{interrupt, notice};
+use super::{interrupt, print_notice};
 use crate::ops::clock::now_ms;
-use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailWish};
-use agenda::{Agenda, FeedPhase};
+use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailArgs};
 use alert::Alert;
+use alert_tracker::{AlertTracker, FeedPhase};
 use delivery_test::DeliveryTestFile;
 use destination::{Destination, PostOutcome, PostRetries};
 use follow::EventSink;
-use hold::HoldRequest;
 use message::HumanMessage;
 use open_questions::{ListOutcome, QuestionLister};
+use question_hold::HoldRequest;
 use state::StateFile;
 
 pub(super) use destination::read_secret;
@@ -66,8 +66,8 @@ const IDLE_WAIT: Duration = Duration::from_secs(5);
 
 /// Runs until it is interrupted, or until the relay or the destination refuses for good.
 pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
-    interrupt::install()?;
-    let link = Arc::new(RelayLink::configured_or_set_up(&command.url, config));
+    interrupt::install_signal_handlers()?;
+    let link = Arc::new(RelayLink::from_config_or_setup(&command.url, config));
     let wish = subscription_args(command);
     let checked = validate(command).and_then(|()| {
         Ok((Destination::new(command)?, TailSubscription::new(&link, &wish).map_err(|error| error.to_string())?))
@@ -75,7 +75,7 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     let (destination, subscription) = match checked {
         Ok(checked) => checked,
         Err(why) => {
-            notice(&why);
+            print_notice(&why);
             return Ok(2);
         }
     };
@@ -93,11 +93,15 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
         return Ok(0);
     }
 
-    let progress =
-        NotifyProgress { agenda: Agenda::new(command, alerts, now_ms()), state, is_failing: false, has_test: false };
-    let test = DeliveryTestFile::of(command);
+    let progress = NotifyProgress {
+        agenda: AlertTracker::new(command, alerts, now_ms()),
+        state,
+        is_failing: false,
+        has_test: false,
+    };
+    let test = DeliveryTestFile::for_command(command);
     let notifier = Arc::new(Notifier { progress: Mutex::new(progress), changed: Condvar::new(), test });
-    let holds = command.link.is_some().then(|| hold::start(Arc::clone(&link))).transpose()?;
+    let holds = command.link.is_some().then(|| question_hold::start(Arc::clone(&link))).transpose()?;
     let (report, failure) = mpsc::channel();
     let feed_notifier = Arc::clone(&notifier);
     let report_feed = report.clone();
@@ -105,7 +109,7 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     let feed_link = Arc::clone(&link);
     thread::Builder::new().name("feed".to_owned()).spawn(move || {
         let followed = TailSubscription::new(&feed_link, &wish).and_then(|subscription| {
-            let mut sink = AgendaSink {
+            let mut sink = AlertSink {
                 notifier: feed_notifier,
                 holds,
                 lister: QuestionLister::new(&subscription, wish.capture.as_deref().unwrap_or_default()),
@@ -119,7 +123,7 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     let (command, destination) = (command.clone(), Arc::new(destination));
     if command.format == NotifyFormat::Ntfy {
         let (notifier, destination, report) = (Arc::clone(&notifier), Arc::clone(&destination), report.clone());
-        let clear = move || report.send(clear::run(&notifier, &destination).map_err(|error| error.to_string()));
+        let clear = move || report.send(ntfy_clear::run(&notifier, &destination).map_err(|error| error.to_string()));
         thread::Builder::new().name("clear".to_owned()).spawn(clear)?;
     }
     thread::Builder::new().name("sender".to_owned()).spawn(move || {
@@ -155,15 +159,15 @@ fn validate(command: &NotifyCommand) -> Result<(), String> {
     Err(conflict.to_owned())
 }
 
-fn subscription_args(command: &NotifyCommand) -> TailWish {
+fn subscription_args(command: &NotifyCommand) -> TailArgs {
     let mut having = command.having.clone();
     if command.filter.is_none() {
         having.push(("type", WATCHED_TYPES.map(str::to_owned).into()));
     }
-    // A session's name needs the level `redacted`. `Alert::read` keeps all other content out of the message.
+    // A session's name needs the level `redacted`. `Alert::from_event` keeps all other content out of the message.
     let needs_names = command.format != NotifyFormat::Json && command.capture == "metadata";
     let capture = if needs_names { "redacted".to_owned() } else { command.capture.clone() };
-    TailWish::selecting(having, command.filter.clone(), Some(capture))
+    TailArgs::with_selection(having, command.filter.clone(), Some(capture))
 }
 
 /// The state that the threads share.
@@ -174,7 +178,7 @@ struct Notifier {
 }
 
 struct NotifyProgress {
-    agenda: Agenda,
+    agenda: AlertTracker,
     state: StateFile,
     /// Whether the last message was not delivered.
     is_failing: bool,
@@ -196,15 +200,17 @@ impl Notifier {
     ) -> Result<(), Box<dyn Error>> {
         let is_json = command.format == NotifyFormat::Json;
         let mut retries = PostRetries::default();
-        let mut stored_names = names::StoredNames::new(link);
+        let mut stored_names = session_names::SessionNameCache::new(link);
         loop {
-            let alerts = if is_json { self.wait_for_due(0, 1) } else { self.wait_for_due(GATHER_MS, usize::MAX) };
+            let alerts =
+                if is_json { self.wait_for_due_alerts(0, 1) } else { self.wait_for_due_alerts(GATHER_MS, usize::MAX) };
             if alerts.is_empty() {
-                let is_delivered = self.test.as_ref().is_some_and(|test| test.deliver(command, destination));
+                let is_delivered =
+                    self.test.as_ref().is_some_and(|test| test.deliver_test_message(command, destination));
                 self.lock().is_failing &= !is_delivered;
                 continue;
             }
-            let add_names = |listed: &mut [Alert]| stored_names.add_to(listed);
+            let add_names = |listed: &mut [Alert]| stored_names.fill_in_names(listed);
             let message = (!is_json).then(|| HumanMessage::new(&alerts, command.link.as_ref(), add_names));
             let began = Instant::now();
             // An interrupt between the post and the save would repeat the message after a restart.
@@ -220,14 +226,14 @@ impl Notifier {
                 let is_on_phone = command.format == NotifyFormat::Ntfy && matches!(outcome, PostOutcome::Delivered);
                 let id = message.as_ref().and_then(HumanMessage::sequence_id).filter(|_| is_on_phone);
                 agenda.mark_reported(&alerts, id.unwrap_or_default());
-                id.inspect(|id| state.add_uncleared(id));
+                id.inspect(|id| state.add_uncleared_message(id));
                 state.save(agenda.alerts())?;
                 self.changed.notify_all();
             } else if matches!(outcome, PostOutcome::Failed { is_refusal: true, .. }) {
                 progress.agenda.postpone(&alerts, now_ms());
             }
             drop((progress, deferred));
-            if retries.settle(outcome)? && !is_json {
+            if retries.handle_outcome(outcome)? && !is_json {
                 thread::sleep(MESSAGE_INTERVAL.saturating_sub(began.elapsed()));
             }
         }
@@ -235,7 +241,7 @@ impl Notifier {
 
     /// Waits until an alert has been due for `gather_ms`, and returns up to `count` due alerts. Returns none if a
     /// test is waiting.
-    fn wait_for_due(&self, gather_ms: u64, count: usize) -> Vec<Alert> {
+    fn wait_for_due_alerts(&self, gather_ms: u64, count: usize) -> Vec<Alert> {
         let mut progress = self.lock();
         loop {
             if std::mem::take(&mut progress.has_test) {
@@ -255,7 +261,7 @@ impl Notifier {
 }
 
 /// Applies the feed to the agenda.
-struct AgendaSink<'a> {
+struct AlertSink<'a> {
     notifier: Arc<Notifier>,
     /// `None` if messages have no link through which to answer.
     holds: Option<Sender<HoldRequest>>,
@@ -266,10 +272,10 @@ struct AgendaSink<'a> {
     recent: RecentEvents,
 }
 
-impl AgendaSink<'_> {
+impl AlertSink<'_> {
     /// Applies the relay's list of open questions if one is needed. Returns the cursor of a list that it has read.
     fn list_questions(&mut self) -> Option<String> {
-        if !self.notifier.lock().state.needs_list() {
+        if !self.notifier.lock().state.needs_question_list() {
             return None;
         }
         let outcome = self.lister.list();
@@ -277,53 +283,55 @@ impl AgendaSink<'_> {
             return None;
         }
         let mut progress = self.notifier.lock();
-        progress.state.set_needs_list(false);
+        progress.state.set_needs_question_list(false);
         let ListOutcome::Listed(list, presence) = outcome else { return None };
         // An agent may publish a question again that the relay has lost.
-        progress.agenda.remove_unlisted(&list).iter().for_each(|key| self.recent.forget(key, ""));
-        progress.agenda.add_listed(&list, &presence, now_ms());
+        progress.agenda.remove_unlisted_questions(&list).iter().for_each(|key| self.recent.remove(key, ""));
+        progress.agenda.add_listed_questions(&list, &presence, now_ms());
         Some(list.cursor)
     }
 }
 
-impl EventSink for AgendaSink<'_> {
+impl EventSink for AlertSink<'_> {
     fn first_cursor(&mut self) -> Option<String> {
         self.list_questions()
     }
 
-    fn prepare(&mut self) -> Result<(), Box<dyn Error>> {
+    fn before_subscribe(&mut self) -> Result<(), Box<dyn Error>> {
         if let Some(link) = self.names_from {
-            names::read_recent_starts(link, |start| self.notifier.lock().agenda.learn_name(start))?;
+            session_names::read_recent_session_starts(link, |start| {
+                self.notifier.lock().agenda.record_session_name(start)
+            })?;
             self.names_from = None;
         }
         Ok(())
     }
 
-    fn gap(&mut self, reason: GapReason) {
+    fn on_gap(&mut self, reason: GapReason) {
         let mut progress = self.notifier.lock();
-        progress.state.set_needs_list(true);
+        progress.state.set_needs_question_list(true);
         if reason == GapReason::UnknownCursor {
             progress.agenda.mark_all_lost();
         }
     }
 
-    fn event(&mut self, text: &str) -> Result<(), Box<dyn Error>> {
-        if self.notifier.test.as_ref().is_some_and(|test| test.receive(text)) {
+    fn on_event(&mut self, text: &str) -> Result<(), Box<dyn Error>> {
+        if self.notifier.test.as_ref().is_some_and(|test| test.accept_test_event(text)) {
             self.notifier.lock().has_test = true;
         }
         let key = alert::event_key(text);
         let NotifyProgress { agenda, state, .. } = &mut *self.notifier.lock();
-        agenda.mark_found(&key);
-        if self.recent.is_new(&key, "") {
-            agenda.apply(text, now_ms());
+        agenda.mark_received(&key);
+        if self.recent.insert(&key, "") {
+            agenda.apply_event(text, now_ms());
         }
         if agenda.take_needs_list() {
-            state.set_needs_list(true);
+            state.set_needs_question_list(true);
         }
         Ok(())
     }
 
-    fn checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>> {
+    fn on_checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>> {
         // The feed keeps its own cursor, because the list's would skip the runs that have ended in between.
         if phase == FeedPhase::Live {
             self.list_questions();
@@ -331,13 +339,13 @@ impl EventSink for AgendaSink<'_> {
         let mut progress = self.notifier.lock();
         let NotifyProgress { agenda, state, is_failing, .. } = &mut *progress;
         agenda.set_phase(phase);
-        for (session, question) in agenda.take_holds(now_ms()) {
+        for (session, question) in agenda.take_hold_requests(now_ms()) {
             // An agent must not wait for a message that cannot be delivered.
             if let Some(holds) = self.holds.as_ref().filter(|_| !*is_failing) {
                 holds.send(HoldRequest { session, question })?;
             }
         }
-        state.advance(cursor, agenda.take_changed(), agenda.alerts())?;
+        state.advance_cursor(cursor, agenda.take_changed(), agenda.alerts())?;
         self.notifier.changed.notify_all();
         Ok(())
     }
@@ -351,17 +359,17 @@ struct EventForwarder {
 }
 
 impl EventSink for EventForwarder {
-    fn event(&mut self, text: &str) -> Result<(), Box<dyn Error>> {
+    fn on_event(&mut self, text: &str) -> Result<(), Box<dyn Error>> {
         let attrs = EventAttributes::read(text);
-        if !self.recent.is_new(&attrs.source, &attrs.id) {
+        if !self.recent.insert(&attrs.source, &attrs.id) {
             return Ok(());
         }
         let (key, mut retries) = (alert::event_key(text), PostRetries::default());
-        while !retries.settle(self.destination.post_event(&key, text))? {}
+        while !retries.handle_outcome(self.destination.post_event(&key, text))? {}
         Ok(())
     }
 
-    fn checkpoint(&mut self, cursor: &str, _: FeedPhase) -> Result<(), Box<dyn Error>> {
-        Ok(self.state.advance(cursor, true, &[])?)
+    fn on_checkpoint(&mut self, cursor: &str, _: FeedPhase) -> Result<(), Box<dyn Error>> {
+        Ok(self.state.advance_cursor(cursor, true, &[])?)
     }
 }

@@ -6,13 +6,13 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use super::agenda::{ALERT_BYTES_MAX, ALERTS_MAX};
 use super::alert::event_key;
+use super::alert_tracker::{ALERT_BYTES_MAX, ALERTS_MAX};
 use super::presence::Presence;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::attributes::PRESENCE;
 use crate::commands::client::error::LinkError;
-use crate::commands::client::notice;
+use crate::commands::client::print_notice;
 use crate::commands::client::question_pages::{NO_ROUTE, QuestionPage};
 use crate::commands::client::tail::subscription::TailSubscription;
 use crate::commands::http::percent_encode;
@@ -51,21 +51,21 @@ impl<'a> QuestionLister<'a> {
             Ok(Some(mut list)) => {
                 self.failed_at = None;
                 if list.is_incomplete {
-                    notice("too many questions are open to list them all, so some may not be reported");
+                    print_notice("too many questions are open to list them all, so some may not be reported");
                 }
                 let mut presence = Vec::new();
                 if let Err(error) = self.read_details(&mut list, &mut presence) {
-                    notice(&format!("cannot read the details of the listed questions: {error}"));
+                    print_notice(&format!("cannot read the details of the listed questions: {error}"));
                 }
                 ListOutcome::Listed(list, presence)
             }
             Ok(None) => {
-                notice(&format!("questions that notify has missed are not reported, because {NO_ROUTE}"));
+                print_notice(&format!("questions that notify has missed are not reported, because {NO_ROUTE}"));
                 ListOutcome::NoRoute
             }
             Err(error) => {
                 if self.failed_at.replace(Instant::now()).is_none() {
-                    notice(&format!("cannot list the open questions: {error}; trying again later"));
+                    print_notice(&format!("cannot list the open questions: {error}; trying again later"));
                 }
                 ListOutcome::TryLater
             }
@@ -74,14 +74,14 @@ impl<'a> QuestionLister<'a> {
 
     /// Reads pages until the list ends or would fill the agenda.
     fn read_pages(&self) -> Result<Option<QuestionPage>, LinkError> {
-        let Some(mut list) = QuestionPage::read(self.subscription, None)? else { return Ok(None) };
+        let Some(mut list) = QuestionPage::fetch(self.subscription, None)? else { return Ok(None) };
         while let Some(before) = list.next.take() {
             let bytes: usize = list.questions.iter().map(|question| question.json.len()).sum();
             if list.questions.len() >= ALERTS_MAX || bytes >= ALERT_BYTES_MAX {
                 list.is_incomplete = true;
                 break;
             }
-            let page = QuestionPage::read(self.subscription, Some(&before))?;
+            let page = QuestionPage::fetch(self.subscription, Some(&before))?;
             let page = page.ok_or_else(|| LinkError::Failed("a later page is missing".to_owned()))?;
             list.questions.extend(page.questions);
             list.is_incomplete |= page.is_incomplete;
@@ -120,7 +120,7 @@ impl<'a> QuestionLister<'a> {
     fn read_events(&self, session: &str, attribute: &str, value: &str) -> Result<Vec<String>, LinkError> {
         let filter = percent_encode(&format!(r#"{{"{attribute}":{}}}"#, String::from_utf8_lossy(&quoted(value))));
         let target = format!("/history?session={}&filter={filter}&capture={}", percent_encode(session), self.capture);
-        let page = self.subscription.link.get_within(&target, HISTORY_TIME)?;
+        let page = self.subscription.link.get_with_timeout(&target, HISTORY_TIME)?;
         let events = value_at(&page, 0).and_then(|page| page.member("events"));
         Ok(events.into_iter().flat_map(|list| list.elements()).map(|event| event.text.to_owned()).collect())
     }

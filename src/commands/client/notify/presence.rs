@@ -1,6 +1,6 @@
 //! The event by which a hook reports whether the user has reacted to a question at the desk.
 
-use super::alert::{attribute, parse_zoned_time_ms};
+use super::alert::{parse_zoned_time_ms, string_attribute};
 use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::wire::json::Kind;
 
@@ -21,7 +21,7 @@ impl Presence {
         let at_desk = attrs.data?.member("at_desk").filter(|value| matches!(value.kind, Kind::True | Kind::False))?;
         Some(Self {
             session: attrs.session.into_owned(),
-            question: attribute(text, "subject"),
+            question: string_attribute(text, "subject"),
             position: attrs.position?,
             time_ms: parse_zoned_time_ms(&attrs.time),
             is_at_desk: at_desk.kind == Kind::True,

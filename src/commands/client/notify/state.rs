@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::alert::Alert;
 use crate::base::text;
-use crate::commands::client::notice;
+use crate::commands::client::print_notice;
 
 const VERSION: u32 = 1;
 /// A larger file is refused.
@@ -49,11 +49,11 @@ pub(super) struct StateFile {
 
 impl StateFile {
     /// Returns whether the open questions must be listed.
-    pub(super) const fn needs_list(&self) -> bool {
+    pub(super) const fn needs_question_list(&self) -> bool {
         self.needs_list
     }
 
-    pub(super) const fn set_needs_list(&mut self, needs_list: bool) {
+    pub(super) const fn set_needs_question_list(&mut self, needs_list: bool) {
         self.needs_list = needs_list;
     }
 
@@ -71,7 +71,9 @@ impl StateFile {
         }
         let unsent = saved.alerts.iter().filter(|alert| alert.is_unsent()).count();
         if unsent > 0 {
-            notice(&format!("dropped {unsent} unsent notifications, because they were saved with different flags"));
+            print_notice(&format!(
+                "dropped {unsent} unsent notifications, because they were saved with different flags"
+            ));
         }
         Ok((this, Vec::new()))
     }
@@ -80,23 +82,23 @@ impl StateFile {
         self.cursor.as_deref()
     }
 
-    pub(super) fn uncleared(&self) -> &[String] {
+    pub(super) fn uncleared_message_ids(&self) -> &[String] {
         &self.uncleared
     }
 
-    pub(super) fn add_uncleared(&mut self, id: &str) {
+    pub(super) fn add_uncleared_message(&mut self, id: &str) {
         if self.uncleared.len() >= UNCLEARED_MAX {
             self.uncleared.remove(0);
         }
         self.uncleared.push(id.to_owned());
     }
 
-    pub(super) fn remove_uncleared(&mut self, id: &str) {
+    pub(super) fn remove_uncleared_message(&mut self, id: &str) {
         self.uncleared.retain(|known| known != id);
     }
 
     /// Moves the cursor. Writes the file if `is_urgent`, or if the last write is not recent.
-    pub(super) fn advance(&mut self, cursor: &str, is_urgent: bool, alerts: &[Alert]) -> io::Result<()> {
+    pub(super) fn advance_cursor(&mut self, cursor: &str, is_urgent: bool, alerts: &[Alert]) -> io::Result<()> {
         self.cursor = Some(cursor.to_owned());
         let is_recent = self.saved_at.is_some_and(|time| time.elapsed() < SAVE_INTERVAL);
         if is_recent && !is_urgent { Ok(()) } else { self.save(alerts) }
@@ -134,7 +136,7 @@ fn read(path: &Path) -> io::Result<Option<SavedNotifyState<'static>>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed(&error.to_string())),
         Ok(json) if json.is_empty() => {
-            notice(&format!("{} is empty, as after a power failure; starting without it", path.display()));
+            print_notice(&format!("{} is empty, as after a power failure; starting without it", path.display()));
             Ok(None)
         }
         Ok(json) => simd_json::from_slice::<SavedNotifyState<'static>>(&mut json.into_bytes())

@@ -7,7 +7,7 @@ use std::io::{self, Cursor, ErrorKind, Read};
 use std::mem;
 
 use crate::base::text::{self, Encoding, UTF8_BOM};
-use crate::commands::client::stream::MESSAGE_BYTES_MAX;
+use crate::commands::client::sse_reader::MESSAGE_BYTES_MAX;
 use crate::wire::json::{compact, has_line_break, scan};
 
 /// Maximum bytes per read, and therefore the approximate maximum size of a batch.
@@ -77,10 +77,10 @@ struct EventSplitter {
 impl EventSplitter {
     fn push(&mut self, byte: u8) -> Result<(), String> {
         self.line_breaks += usize::from(byte == b'\n');
-        if self.depth == 0 { self.between_events(byte) } else { self.within_event(byte) }
+        if self.depth == 0 { self.push_between_events(byte) } else { self.push_inside_event(byte) }
     }
 
-    fn between_events(&mut self, byte: u8) -> Result<(), String> {
+    fn push_between_events(&mut self, byte: u8) -> Result<(), String> {
         let line = self.line_breaks + 1;
         match (byte, self.array_line) {
             (b'{', _) => (self.event, self.event_line, self.depth) = (vec![byte], line, 1),
@@ -90,7 +90,7 @@ impl EventSplitter {
             // Concatenated files can have a byte order mark before any event.
             _ if byte.is_ascii_whitespace() || UTF8_BOM.contains(&byte) => {}
             _ => {
-                return Err(invalid(
+                return Err(invalid_line_error(
                     line,
                     &format!("expected '{{' to start an event, found '{}'", byte.escape_ascii()),
                 ));
@@ -99,16 +99,18 @@ impl EventSplitter {
         Ok(())
     }
 
-    fn within_event(&mut self, byte: u8) -> Result<(), String> {
+    fn push_inside_event(&mut self, byte: u8) -> Result<(), String> {
         match (self.in_string, byte) {
-            (true, b'\n') => return Err(invalid(self.line_breaks, "a JSON string in the input has no closing quote")),
+            (true, b'\n') => {
+                return Err(invalid_line_error(self.line_breaks, "a JSON string in the input has no closing quote"));
+            }
             (true, _) if self.after_backslash => self.after_backslash = false,
             (true, b'\\') => self.after_backslash = true,
             (_, b'"') => self.in_string = !self.in_string,
             (false, b'{') if matches!(self.event.trim_ascii_end().last(), Some(b':' | b',' | b'[')) => self.depth += 1,
             // Without this check, one truncated line would swallow the rest of an endless input.
             (false, b'{') => {
-                return Err(invalid(
+                return Err(invalid_line_error(
                     self.event_line,
                     "the event is incomplete, or a comma or colon is missing before a '{'",
                 ));
@@ -129,7 +131,7 @@ impl EventSplitter {
             // Validate first: removing whitespace would turn the invalid `1 2` into `12`.
             scan(&json).map_err(|error| {
                 let line_breaks = json.iter().take(error.at).filter(|byte| **byte == b'\n').count();
-                invalid(self.event_line + line_breaks, &format!("{error} of the event"))
+                invalid_line_error(self.event_line + line_breaks, &format!("{error} of the event"))
             })?;
             compact(&mem::take(&mut json), &mut json);
         }
@@ -139,12 +141,12 @@ impl EventSplitter {
 
     fn finish(&self) -> Result<(), String> {
         if self.depth > 0 {
-            return Err(invalid(self.event_line, "the event is incomplete at the end of the input"));
+            return Err(invalid_line_error(self.event_line, "the event is incomplete at the end of the input"));
         }
-        self.array_line.map_or(Ok(()), |line| Err(invalid(line, "the array has no closing ']'")))
+        self.array_line.map_or(Ok(()), |line| Err(invalid_line_error(line, "the array has no closing ']'")))
     }
 }
 
-fn invalid(line: usize, reason: &str) -> String {
+fn invalid_line_error(line: usize, reason: &str) -> String {
     format!("line {line}: invalid-json: {reason}")
 }

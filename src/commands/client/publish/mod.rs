@@ -4,7 +4,7 @@
 //! after every event before it has been published.
 
 mod input;
-mod label;
+mod sensitivity;
 mod sequence;
 
 use std::error::Error;
@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 use super::attributes::EventAttributes;
 use super::backoff::Backoff;
-use super::compose;
 use super::error::LinkError;
+use super::event_builder;
 use super::link::RelayLink;
-use super::notice;
-use super::show::OutputFormat;
-use crate::ops::config::Publication;
+use super::output::OutputFormat;
+use super::print_notice;
+use crate::ops::config::PublishArgs;
 use input::InputEvent;
 
 /// How long a failing request is retried, from its first failure.
@@ -31,29 +31,29 @@ const LINES: &str = "application/x-ndjson";
 /// Publishes the events. `capture` labels an event that is built from flags.
 pub(super) fn run(
     link: &RelayLink,
-    publication: &Publication,
+    publication: &PublishArgs,
     capture: Option<&str>,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     match publication {
-        Publication::Lines { file: None, rate } => publish_all(link, io::stdin().lock(), *rate)?,
-        Publication::Lines { file: Some(file), rate } => {
+        PublishArgs::Lines { file: None, rate } => publish_all(link, io::stdin().lock(), *rate)?,
+        PublishArgs::Lines { file: Some(file), rate } => {
             let source = File::open(file).map_err(|error| format!("cannot open {}: {error}", file.display()))?;
             publish_all(link, source, *rate)?;
         }
-        Publication::Event { kind, agent, attributes, data } => {
-            let payload = compose::object_argument("--data", data.as_deref().unwrap_or("{}"))?;
-            let mut event = compose::begin(kind, agent).1;
-            event.optional("capture", capture.or_else(|| label::is_sensitive(kind, payload).then_some("full")));
+        PublishArgs::Event { kind, agent, attributes, data } => {
+            let payload = event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?;
+            let mut event = event_builder::begin_event(kind, agent).1;
+            event.optional("capture", capture.or_else(|| sensitivity::is_sensitive(kind, payload).then_some("full")));
             let session = attributes.iter().find(|(name, _)| *name == "session");
             let session = session.filter(|_| kind != "attention.routed");
-            let lock = session.map(|(_, session)| sequence::lock(session)).transpose()?;
+            let lock = session.map(|(_, session)| sequence::lock_session(session)).transpose()?;
             let position = session.map(|(_, session)| sequence::next_position(link, session)).transpose()?;
-            let event = compose::finish(event, attributes, position, data.as_deref())?;
+            let event = event_builder::finish_event(event, attributes, position, data.as_deref())?;
             publish_with_retries(link, event.as_bytes(), "application/json")?;
             drop(lock);
-            format.event(out, &event, &EventAttributes::read(&event))?;
+            format.print_event(out, &event, &EventAttributes::read(&event))?;
             out.flush()?;
         }
     }
@@ -114,13 +114,13 @@ fn retry(retry_time: Duration, mut request: impl FnMut() -> Result<String, LinkE
             Err(error) => error,
         };
         let failing_since = first_failure.get_or_insert_with(|| {
-            notice(&format!("{error}; trying again for up to {retry_time:?}"));
+            print_notice(&format!("{error}; trying again for up to {retry_time:?}"));
             Instant::now()
         });
         if failing_since.elapsed() > retry_time {
             return Err(error);
         }
-        backoff.pause(if let LinkError::Refused(refusal) = error { refusal.retry_after } else { None });
+        backoff.sleep(if let LinkError::Refused(refusal) = error { refusal.retry_after } else { None });
     }
 }
 

@@ -22,10 +22,10 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Locks a session name until the returned descriptor is closed. The lock ignores the relay's URL, because one relay
 /// can have several.
-pub(super) fn lock(session: &str) -> Result<OwnedFd, String> {
+pub(super) fn lock_session(session: &str) -> Result<OwnedFd, String> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
-        match try_lock(session) {
+        match try_lock_session(session) {
             Err(error) if matches!(error.kind(), ErrorKind::AddrInUse | ErrorKind::WouldBlock) => {}
             result => {
                 return result.map_err(|error| {
@@ -47,7 +47,7 @@ pub(super) fn lock(session: &str) -> Result<OwnedFd, String> {
 ///
 /// On Linux, the lock is an abstract socket name. Elsewhere, all sessions share an advisory lock on a directory.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
-fn try_lock(session: &str) -> io::Result<OwnedFd> {
+fn try_lock_session(session: &str) -> io::Result<OwnedFd> {
     #[cfg(target_os = "linux")]
     if crate::ops::platform::is_linux() {
         use std::os::linux::net::SocketAddrExt;
@@ -68,27 +68,30 @@ pub(super) fn next_position(link: &RelayLink, session: &str) -> Result<EventPosi
     let last = match link.get(&format!("/history?limit=0&session={}", percent_encode(session))) {
         Ok(page) => match value_at(page.trim_start(), 0).and_then(|page| page.member("last")) {
             Some(last) => EventPosition::read(last),
-            None => last_replayed(link, session)?,
+            None => last_replayed_position(link, session)?,
         },
-        Err(LinkError::Refused(refusal)) if matches!(refusal.status, 404 | 405) => last_replayed(link, session)?,
+        Err(LinkError::Refused(refusal)) if matches!(refusal.status, 404 | 405) => {
+            last_replayed_position(link, session)?
+        }
         Err(error) => return Err(error),
     };
     Ok(last.map_or(EventPosition { epoch: 0, seq: 0 }, |last| EventPosition { seq: last.seq + 1, ..last }))
 }
 
 /// Returns the highest position in a replay of `session`.
-fn last_replayed(link: &RelayLink, session: &str) -> Result<Option<EventPosition>, LinkError> {
+fn last_replayed_position(link: &RelayLink, session: &str) -> Result<Option<EventPosition>, LinkError> {
     let failed = |reason: &str| {
         LinkError::Failed(format!("cannot read the session's last sequence number: {reason}; try again"))
     };
     let mut filter = ObjectWriter::default();
     filter.string("session", session);
     let filter = percent_encode(&String::from_utf8_lossy(&filter.finish()));
-    let mut held = link.stream(&format!("/stream?live=0&from=all&capture=none&filter={filter}"), DEFAULT_TIMEOUT)?;
+    let mut held =
+        link.open_stream(&format!("/stream?live=0&from=all&capture=none&filter={filter}"), DEFAULT_TIMEOUT)?;
     let mut last = None;
-    while held.read().map_err(|error| failed(&error.to_string()))? {
-        while let Some(message) = held.message() {
-            match ServerMessage::of_stream(message) {
+    while held.fill_buffer().map_err(|error| failed(&error.to_string()))? {
+        while let Some(message) = held.next_message() {
+            match ServerMessage::from_sse(message) {
                 ServerMessage::Event(text) => last = last.max(EventAttributes::read(&text).position),
                 ServerMessage::Ending(reason) => return Err(failed(reason)),
                 _ => {}

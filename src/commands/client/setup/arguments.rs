@@ -10,7 +10,7 @@ const OWN_FLAGS: [&str; 11] =
 pub(super) fn parse_config(arguments: &[String]) -> Result<Config, String> {
     let first_line = |error: String| error.lines().next().unwrap_or_default().replacen("error: ", "", 1);
     let line = CommandLine::parse(arguments).map_err(|error| first_line(error.to_string()))?;
-    Config::resolve(&line, &|_| None, Machine::probe()).map_err(|error| error.to_string())
+    Config::resolve(&line, &|_| None, Machine::raise_limit_and_detect()).map_err(|error| error.to_string())
 }
 
 pub(super) fn parse_command(arguments: &[String]) -> Result<Subcommand, String> {

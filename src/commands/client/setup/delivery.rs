@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::SetupResult;
 use crate::commands::client::attributes::EventPosition;
-use crate::commands::client::compose;
+use crate::commands::client::event_builder;
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::notify::delivery_test::{DeliveryStage, DeliveryTestFile, TEST_SESSION_PREFIX, send_test};
 use crate::ops::auth::Token;
@@ -20,8 +20,8 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(55);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tests the notifier that runs `command`. `restart` is the advice on how to restart it.
-pub(super) fn test(command: &NotifyCommand, token: &Token, restart: &str) -> SetupResult<()> {
-    let file = DeliveryTestFile::of(command).ok_or("cannot read the notifier's destination")?;
+pub(super) fn test_delivery(command: &NotifyCommand, token: &Token, restart: &str) -> SetupResult<()> {
+    let file = DeliveryTestFile::for_command(command).ok_or("cannot read the notifier's destination")?;
     file.write(DeliveryStage::Requested).map_err(|error| format!("cannot request a test notification: {error}"))?;
     let stage = wait_for_outcome(&file, command, token);
     file.delete();
@@ -38,12 +38,12 @@ pub(super) fn test(command: &NotifyCommand, token: &Token, restart: &str) -> Set
             "notify cannot deliver: {why}. This shell can, and has sent a test notification. To give notify this \
              shell's SSL_CERT_FILE and SSL_CERT_DIR, run `aep-relay setup --notify URL` here"
         ),
-        Some(DeliveryStage::Failed(why)) => not_delivered(&why),
+        Some(DeliveryStage::Failed(why)) => not_delivered_message(&why),
     };
     Err(problem.into())
 }
 
-pub(super) fn not_delivered(why: &str) -> String {
+pub(super) fn not_delivered_message(why: &str) -> String {
     format!(
         "the test notification was not delivered: {why}. Correct that, or the URL, and run `aep-relay setup --notify URL`"
     )
@@ -74,13 +74,18 @@ fn wait_while(file: &DeliveryTestFile, stage: &DeliveryStage, timeout: Duration)
 
 /// Returns an event that passes the notifier's filter, and leaves neither a question nor a running session behind.
 fn test_event(command: &NotifyCommand) -> SetupResult<String> {
-    let (_, event) = compose::begin("session.ended", test_agent(command));
+    let (_, event) = event_builder::begin_event("session.ended", test_agent(command));
     let position = EventPosition { epoch: now_ms(), seq: 0 };
-    compose::finish(event, &[("session", test_session(command))], Some(position), Some(r#"{"reason":"normal"}"#))
+    event_builder::finish_event(
+        event,
+        &[("session", test_session(command))],
+        Some(position),
+        Some(r#"{"reason":"normal"}"#),
+    )
 }
 
 fn test_agent(command: &NotifyCommand) -> &str {
-    accepted(command, "agent").and_then(<[String]>::first).map_or("aep-relay", String::as_str)
+    filter_values(command, "agent").and_then(<[String]>::first).map_or("aep-relay", String::as_str)
 }
 
 pub(super) fn test_session(command: &NotifyCommand) -> String {
@@ -88,6 +93,6 @@ pub(super) fn test_session(command: &NotifyCommand) -> String {
 }
 
 /// Returns the values of `attribute` that the notifier is limited to.
-pub(super) fn accepted<'a>(command: &'a NotifyCommand, attribute: &str) -> Option<&'a [String]> {
+pub(super) fn filter_values<'a>(command: &'a NotifyCommand, attribute: &str) -> Option<&'a [String]> {
     command.having.iter().find(|(name, _)| *name == attribute).map(|(_, values)| values.as_slice())
 }

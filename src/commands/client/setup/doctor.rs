@@ -11,13 +11,13 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::hooks::{self, InstalledHook};
-use super::manager::{UserServiceManager, output_of};
+use super::service_manager::{UserServiceManager, run_for_output};
 use super::services::UserService;
-use super::{SetupResult, codex, delivery, launcher, notifier, reach, say};
+use super::{SetupResult, codex, delivery, launcher, notifier, print_lines, reachability};
 use crate::commands::client::hook::agents::program_name;
 use crate::commands::client::hook::settings_file::{HookSettingsFile, has_guard};
 use crate::commands::client::installation::{Installation, SetupChoices, find_programs, read_token};
-use crate::commands::client::user_files::path_text;
+use crate::commands::client::user_files::absolute_path_string;
 use crate::ops::auth::Token;
 use crate::ops::config::{CodingAgent, NotifyCommand, VERSION};
 
@@ -27,17 +27,17 @@ const LONG_DELAY: Duration = Duration::from_secs(30);
 
 pub(in crate::commands) fn run() -> SetupResult<u8> {
     match check_everything() {
-        Ok(verdict) => say(&format!("\n{verdict}")).map(|()| 0),
-        Err(problem) => say(&format!("FAILED   {problem}")).map(|()| 1),
+        Ok(verdict) => print_lines(&format!("\n{verdict}")).map(|()| 0),
+        Err(problem) => print_lines(&format!("FAILED   {problem}")).map(|()| 1),
     }
 }
 
-fn passed(what: &str) -> SetupResult<()> {
-    say(&format!("ok       {what}"))
+fn print_passed(what: &str) -> SetupResult<()> {
+    print_lines(&format!("ok       {what}"))
 }
 
-fn skipped(what: &str) -> SetupResult<()> {
-    say(&format!("skipped  {what}"))
+fn print_skipped(what: &str) -> SetupResult<()> {
+    print_lines(&format!("skipped  {what}"))
 }
 
 /// Returns the last line of the report, unless a check fails.
@@ -45,9 +45,9 @@ fn check_everything() -> SetupResult<&'static str> {
     let installation = Installation::locate()?;
     let choices =
         installation.read_choices()?.ok_or_else(|| format!("nothing is set up for this user. {RUN_SETUP}"))?;
-    let token = read_token(&installation.token).ok_or_else(|| reach::invalid_token(&installation))?;
+    let token = read_token(&installation.token).ok_or_else(|| reachability::invalid_token_message(&installation))?;
     let destination = choices.notify_flags.as_ref().map(|_| notifier::saved_destination(&installation)).transpose()?;
-    let services = UserService::chosen(&installation, &choices, destination.as_deref())?;
+    let services = UserService::from_choices(&installation, &choices, destination.as_deref())?;
     let checks = SetupChecks {
         installation,
         choices,
@@ -55,19 +55,19 @@ fn check_everything() -> SetupResult<&'static str> {
         manager: UserServiceManager::find()?,
         has_warned: Cell::new(false),
     };
-    checks.launcher()?;
-    checks.relay(&services[0])?;
-    checks.agents()?;
+    checks.check_launcher()?;
+    checks.check_relay(&services[0])?;
+    checks.check_agents()?;
     match &checks.choices.link {
         Some(link) => {
-            reach::check_link(link, &checks.choices, &checks.token)?;
-            passed(&format!("{link} leads to the relay"))?;
+            reachability::check_phone_url(link, &checks.choices, &checks.token)?;
+            print_passed(&format!("{link} leads to the relay"))?;
         }
-        None => skipped("no address for a phone; add one with `aep-relay setup --link URL`")?,
+        None => print_skipped("no address for a phone; add one with `aep-relay setup --link URL`")?,
     }
     match services.get(1) {
-        Some(service) => checks.notifier(service)?,
-        None => skipped("no notifications; add them with `aep-relay setup --notify URL`")?,
+        Some(service) => checks.check_notifier(service)?,
+        None => print_skipped("no notifications; add them with `aep-relay setup --notify URL`")?,
     }
     Ok(if checks.has_warned.get() { "No check failed, but see the warnings above." } else { "Found no problem." })
 }
@@ -81,10 +81,10 @@ struct SetupChecks {
 }
 
 impl SetupChecks {
-    fn launcher(&self) -> SetupResult<()> {
-        let version = output_of(&path_text(&self.installation.launcher)?, &["--version"]);
+    fn check_launcher(&self) -> SetupResult<()> {
+        let version = run_for_output(&absolute_path_string(&self.installation.launcher)?, &["--version"]);
         match version.map_err(|why| format!("the hooks cannot start aep-relay: {why}. {RUN_SETUP}"))? {
-            version if version.ends_with(VERSION) => passed(&format!("the hooks and services start {version}")),
+            version if version.ends_with(VERSION) => print_passed(&format!("the hooks and services start {version}")),
             version => {
                 Err(format!("the hooks and services start {version}, but this is {VERSION}. {RUN_SETUP}").into())
             }
@@ -92,16 +92,18 @@ impl SetupChecks {
     }
 
     /// Checks that the manager runs a service now and after a reboot.
-    fn service(&self, UserService { name, .. }: &UserService) -> SetupResult<()> {
+    fn check_service(&self, UserService { name, .. }: &UserService) -> SetupResult<()> {
         match &self.manager {
-            None => skipped(&format!("without systemd or launchd, {name} does not start by itself after a reboot")),
+            None => {
+                print_skipped(&format!("without systemd or launchd, {name} does not start by itself after a reboot"))
+            }
             Some(manager) if !manager.starts_at_login(name) => {
                 Err(format!("the service {name} does not start at login. {RUN_SETUP}").into())
             }
             Some(manager) if !manager.is_running(name) => {
                 Err(format!("the service {name} is not running. {RUN_SETUP}. {}", manager.log_advice(name)).into())
             }
-            Some(_) => passed(&format!("the service {name} is running, and starts at each login")),
+            Some(_) => print_passed(&format!("the service {name} is running, and starts at each login")),
         }
     }
 
@@ -113,21 +115,22 @@ impl SetupChecks {
         }
     }
 
-    fn relay(&self, service: &UserService) -> SetupResult<()> {
-        self.service(service)?;
+    fn check_relay(&self, service: &UserService) -> SetupResult<()> {
+        self.check_service(service)?;
         let url = self.choices.url();
-        reach::check_relay(&url, &self.token).map_err(|why| format!("{why}. {}", self.restart_advice(service)))?;
-        passed(&format!("the relay at {url} accepts the token"))
+        reachability::check_relay(&url, &self.token)
+            .map_err(|why| format!("{why}. {}", self.restart_advice(service)))?;
+        print_passed(&format!("the relay at {url} accepts the token"))
     }
 
-    fn agents(&self) -> SetupResult<()> {
+    fn check_agents(&self) -> SetupResult<()> {
         let connected = &self.choices.settings_files;
         let is_connected = |(_, path): &(CodingAgent, PathBuf)| connected.iter().any(|(_, file)| file == path);
         let (mut files, others): (Vec<_>, Vec<_>) =
-            hooks::chosen_files(&self.choices).into_iter().partition(is_connected);
+            hooks::chosen_settings_files(&self.choices).into_iter().partition(is_connected);
         for (agent, path) in others {
             if files.iter().any(|(connected, _)| *connected == agent) {
-                skipped(&format!("{} is not connected; to connect it, run setup in this shell", path.display()))?;
+                print_skipped(&format!("{} is not connected; to connect it, run setup in this shell", path.display()))?;
             } else {
                 files.push((agent, path));
             }
@@ -135,76 +138,79 @@ impl SetupChecks {
         if files.is_empty() {
             return Err(hooks::NO_AGENT.into());
         }
-        files.into_iter().try_for_each(|(agent, path)| self.agent(agent, path))
+        files.into_iter().try_for_each(|(agent, path)| self.check_agent(agent, path))
     }
 
-    fn agent(&self, agent: CodingAgent, path: PathBuf) -> SetupResult<()> {
+    fn check_agent(&self, agent: CodingAgent, path: PathBuf) -> SetupResult<()> {
         let file = HookSettingsFile::read(agent, Some(path))?;
         let (name, path) = (agent.name(), file.path.display());
         if let Some(note) = file.wrapper_note()? {
-            say(&format!("note     {note}"))?;
+            print_lines(&format!("note     {note}"))?;
         }
-        if file.commands()?.is_empty() {
-            return skipped(&format!("{name} runs aep-relay only through your own commands"));
+        if file.installed_commands()?.is_empty() {
+            return print_skipped(&format!("{name} runs aep-relay only through your own commands"));
         }
         let hook = InstalledHook::find(&file)?.ok_or_else(|| format!("{name} has no hooks in {path}. {RUN_SETUP}"))?;
         if !hook.belongs_to(&self.installation, Some(&self.choices)) {
-            return skipped(&format!("{name} publishes to another relay, {}", hook.url));
+            return print_skipped(&format!("{name} publishes to another relay, {}", hook.url));
         }
-        if let Some((missing, _)) = file.commands()?.into_iter().find(|(_, command)| command.is_none()) {
+        if let Some((missing, _)) = file.installed_commands()?.into_iter().find(|(_, command)| command.is_none()) {
             return Err(format!("{name} lacks the hook {missing} in {path}. {RUN_SETUP}").into());
         }
         if let Some(setting) = file.disabling_setting()? {
             return Err(format!("{name} runs no hooks. Remove the setting {setting} from {path}").into());
         }
-        self.guards(&file)?;
+        self.warn_of_unguarded_hooks(&file)?;
         if agent == CodingAgent::Codex {
             let program = find_programs(program_name(agent)).into_iter().next();
             match program.and_then(|program| codex::runs_hooks(&program, file.path.parent()?)) {
-                Some(true) => passed("codex trusts the hooks")?,
+                Some(true) => print_passed("codex trusts the hooks")?,
                 Some(false) => {
                     let advice =
                         "trust and enable them in /hooks. Its config.toml must not set features.hooks to false";
                     return Err(format!("codex skips the hooks. Start codex, and {advice}").into());
                 }
-                None => skipped("could not ask codex whether it trusts the hooks; see /hooks in codex")?,
+                None => print_skipped("could not ask codex whether it trusts the hooks; see /hooks in codex")?,
             }
         }
         for event in ["SessionStart", "SessionEnd"] {
             run_hook(&hook.line, agent, event).map_err(|why| format!("a hook of {name} fails: {why}. {RUN_SETUP}"))?;
         }
-        passed(&format!("the hooks of {name} publish to the relay"))
+        print_passed(&format!("the hooks of {name} publish to the relay"))
     }
 
     /// Warns of commands that work now, but could block their agent once the program is gone.
-    fn guards(&self, file: &HookSettingsFile) -> SetupResult<()> {
+    fn warn_of_unguarded_hooks(&self, file: &HookSettingsFile) -> SetupResult<()> {
         // `setup` leaves the commands that Codex trusts unguarded, and relies on the launcher instead.
         let relies_on_launcher = file.agent == CodingAgent::Codex && launcher::is_current(&self.installation)?;
-        if relies_on_launcher || file.commands()?.into_iter().filter_map(|(_, line)| line).all(|line| has_guard(&line))
+        if relies_on_launcher
+            || file.installed_commands()?.into_iter().filter_map(|(_, line)| line).all(|line| has_guard(&line))
         {
             return Ok(());
         }
         self.has_warned.set(true);
-        say(&format!("WARNING  a missing or damaged aep-relay could block {}. {RUN_SETUP}", file.agent.name()))
+        print_lines(&format!("WARNING  a missing or damaged aep-relay could block {}. {RUN_SETUP}", file.agent.name()))
     }
 
-    fn notifier(&self, service: &UserService) -> SetupResult<()> {
-        self.service(service)?;
-        let command = notifier::parse(&service.command)?;
-        delivery::test(&command, &self.token, &self.restart_advice(service))?;
-        passed("notify has received an event and delivered a test notification, which your phone should show now")?;
-        self.notifier_limits(&command).iter().try_for_each(|limit| say(&format!("note     {limit}")))
+    fn check_notifier(&self, service: &UserService) -> SetupResult<()> {
+        self.check_service(service)?;
+        let command = notifier::parse_notify_command(&service.command)?;
+        delivery::test_delivery(&command, &self.token, &self.restart_advice(service))?;
+        print_passed(
+            "notify has received an event and delivered a test notification, which your phone should show now",
+        )?;
+        self.describe_notifier_limits(&command).iter().try_for_each(|limit| print_lines(&format!("note     {limit}")))
     }
 
     /// Describes the user's flags that keep a real question from being reported as the test was.
-    fn notifier_limits(&self, command: &NotifyCommand) -> Vec<String> {
+    fn describe_notifier_limits(&self, command: &NotifyCommand) -> Vec<String> {
         let mut limits = Vec::new();
-        if let Some(agents) = delivery::accepted(command, "agent") {
+        if let Some(agents) = delivery::filter_values(command, "agent") {
             let connected = self.choices.settings_files.iter().map(|(name, _)| name);
             let omitted = connected.filter(|name| !agents.contains(name));
             limits.extend(omitted.map(|name| format!("--agent leaves out {name}")));
         }
-        if delivery::accepted(command, "session").is_some() {
+        if delivery::filter_values(command, "session").is_some() {
             limits.push("--session leaves out every other session, and each start of an agent is a new one".to_owned());
         }
         if command.after > LONG_DELAY {

@@ -8,7 +8,7 @@ use super::plan::SetupPlan;
 use crate::commands::client::hook::agents::{program_name, settings_path, start_advice};
 use crate::commands::client::hook::settings_file::{HookSettingsFile, command_words};
 use crate::commands::client::installation::{Installation, SetupChoices, find_programs};
-use crate::commands::client::user_files::shell_line;
+use crate::commands::client::user_files::shell_join;
 use crate::ops::config::{CodingAgent, HookCommand, SetupCommand, Subcommand};
 use crate::ops::relay_url::RelayUrl;
 
@@ -30,7 +30,7 @@ pub(super) struct InstalledHook {
 impl InstalledHook {
     /// Returns the first of the agent's hooks.
     pub(super) fn find(file: &HookSettingsFile) -> SetupResult<Option<Self>> {
-        Ok(file.commands()?.into_iter().find_map(|(_, line)| line).map(Self::parse))
+        Ok(file.installed_commands()?.into_iter().find_map(|(_, line)| line).map(Self::parse))
     }
 
     fn parse(line: String) -> Self {
@@ -52,16 +52,17 @@ impl InstalledHook {
 
     /// Returns whether the hooks depend on what `setup` installs, or publish to its relay.
     pub(super) fn belongs_to(&self, installation: &Installation, choices: Option<&SetupChoices>) -> bool {
-        Path::new(&self.program) == installation.launcher || choices.is_some_and(|choices| choices.is_relay(&self.url))
+        Path::new(&self.program) == installation.launcher
+            || choices.is_some_and(|choices| choices.is_relay_url(&self.url))
     }
 }
 
 /// Returns each agent's settings file according to this environment, and the other files that still have our hooks.
-fn known_files(choices: Option<&SetupChoices>) -> Vec<(CodingAgent, PathBuf)> {
+fn known_settings_files(choices: Option<&SetupChoices>) -> Vec<(CodingAgent, PathBuf)> {
     let usual = |agent| Some((agent, path::absolute(settings_path(agent).ok()?).ok()?));
     let mut files: Vec<_> = CodingAgent::ALL.into_iter().filter_map(usual).collect();
     for (name, path) in choices.iter().flat_map(|choices| &choices.settings_files) {
-        let Some(agent) = CodingAgent::named(name) else { continue };
+        let Some(agent) = CodingAgent::from_name(name) else { continue };
         let is_listed = files.iter().any(|(_, listed)| listed.canonicalize().ok() == path.canonicalize().ok());
         let hook = HookSettingsFile::read(agent, Some(path.clone())).and_then(|file| InstalledHook::find(&file));
         if !is_listed && !matches!(hook, Ok(None)) {
@@ -73,12 +74,12 @@ fn known_files(choices: Option<&SetupChoices>) -> Vec<(CodingAgent, PathBuf)> {
 
 /// Returns the settings files of the agents that the user has named, or else of those that have a program or a
 /// settings directory.
-pub(super) fn chosen_files(choices: &SetupChoices) -> Vec<(CodingAgent, PathBuf)> {
+pub(super) fn chosen_settings_files(choices: &SetupChoices) -> Vec<(CodingAgent, PathBuf)> {
     let is_chosen = |(agent, path): &(CodingAgent, PathBuf)| match choices.agents.as_slice() {
         [] => path.parent().is_some_and(Path::is_dir) || !find_programs(program_name(*agent)).is_empty(),
         names => names.iter().any(|name| name == agent.name()),
     };
-    known_files(Some(choices)).into_iter().filter(is_chosen).collect()
+    known_settings_files(Some(choices)).into_iter().filter(is_chosen).collect()
 }
 
 /// Plans the hooks of the chosen agents, and removes those of the others. Returns advice for the user.
@@ -89,20 +90,21 @@ pub(super) fn plan(
     earlier: Option<&SetupChoices>,
     plan: &mut SetupPlan,
 ) -> SetupResult<Vec<String>> {
-    let files = chosen_files(choices);
-    for (agent, path) in known_files(earlier).into_iter().filter(|file| !files.contains(file)) {
+    let files = chosen_settings_files(choices);
+    for (agent, path) in known_settings_files(earlier).into_iter().filter(|file| !files.contains(file)) {
         // Hooks that the user has installed for a left-out agent are not ours to remove.
-        plan_removal_for(agent, path, installation, None, plan)?;
+        plan_agent_removal(agent, path, installation, None, plan)?;
     }
     let chosen_flags = choices.hook_flags.clone().unwrap_or_else(|| DEFAULT_FLAGS.map(str::to_owned).into());
-    let replace = format!("To replace them, add --hook-flags \"{}\".", shell_line(&chosen_flags));
+    let replace = format!("To replace them, add --hook-flags \"{}\".", shell_join(&chosen_flags));
     let mut advice = Vec::from_iter(files.is_empty().then(|| format!("setup {NO_AGENT}.")));
     for (agent, path) in files {
         let name = agent.name();
         let file = HookSettingsFile::read(agent, Some(path))?;
         let alternative = if may_have_hooks(&file) { "" } else { ", or name the other agents with --agent" };
         let advise = |error| format!("{error}. Correct that{alternative}");
-        let is_local = |url: &str| choices.is_relay(url) || earlier.is_some_and(|earlier| earlier.is_relay(url));
+        let is_local =
+            |url: &str| choices.is_relay_url(url) || earlier.is_some_and(|earlier| earlier.is_relay_url(url));
         check_has_one_relay(&file, is_local).map_err(advise)?;
         // Without the earlier choices, any port on loopback may have been this relay's.
         let may_be_earlier = |hook: &InstalledHook| {
@@ -118,12 +120,12 @@ pub(super) fn plan(
             _ => chosen_flags.clone(),
         };
         if flags != chosen_flags {
-            let own = if flags.is_empty() { "none".to_owned() } else { shell_line(&flags) };
+            let own = if flags.is_empty() { "none".to_owned() } else { shell_join(&flags) };
             advice.push(format!("{name} keeps its hooks' flags ({own}). {replace}"));
         }
         advice.extend(file.wrapper_note()?);
         // The user may have edited single hooks.
-        let installed = if command.hook_flags.is_none() { file.commands()? } else { Vec::new() };
+        let installed = if command.hook_flags.is_none() { file.installed_commands()? } else { Vec::new() };
         let command_of = |hook: &str| {
             let line = installed.iter().find(|(name, _)| *name == hook).and_then(|(_, line)| line.clone());
             install_command(
@@ -132,7 +134,7 @@ pub(super) fn plan(
                 choices,
             )
         };
-        if let Some(text) = file.with_hooks(&installation.launcher, &installation.token, command_of)? {
+        if let Some(text) = file.text_with_hooks(&installation.launcher, &installation.token, command_of)? {
             plan.edit(&file.path, file.text.clone(), text, &format!("hooks for {name}")).map_err(advise)?;
             advice.push(start_advice(agent).to_owned());
         }
@@ -147,7 +149,7 @@ fn may_have_hooks(file: &HookSettingsFile) -> bool {
 
 /// Fails if only some of an agent's hooks publish to another relay. Moving all or none of them would lose that choice.
 fn check_has_one_relay(file: &HookSettingsFile, is_local: impl Fn(&str) -> bool) -> SetupResult<()> {
-    let lines = file.commands()?.into_iter().filter_map(|(_, line)| line);
+    let lines = file.installed_commands()?.into_iter().filter_map(|(_, line)| line);
     let urls: Vec<String> = lines.map(|line| InstalledHook::parse(line).url).collect();
     match urls.iter().find(|url| !is_local(url)).filter(|_| urls.iter().any(|url| is_local(url))) {
         Some(url) => Err(format!("only some hooks in {} publish to {url}", file.path.display()).into()),
@@ -172,12 +174,12 @@ pub(super) fn plan_removal(
     choices: Option<&SetupChoices>,
     plan: &mut SetupPlan,
 ) -> SetupResult<()> {
-    let mut files = known_files(choices).into_iter();
-    files.try_for_each(|(agent, path)| plan_removal_for(agent, path, installation, choices, plan))
+    let mut files = known_settings_files(choices).into_iter();
+    files.try_for_each(|(agent, path)| plan_agent_removal(agent, path, installation, choices, plan))
 }
 
 /// Plans to remove an agent's hooks if they belong to this installation.
-fn plan_removal_for(
+fn plan_agent_removal(
     agent: CodingAgent,
     path: PathBuf,
     installation: &Installation,
@@ -187,6 +189,6 @@ fn plan_removal_for(
     // A damaged file of an agent that was never connected must stop nothing.
     let Some(file) = HookSettingsFile::read(agent, Some(path)).ok().filter(may_have_hooks) else { return Ok(()) };
     let is_ours = InstalledHook::find(&file)?.is_some_and(|hook| hook.belongs_to(installation, choices));
-    let Some(text) = file.without_hooks()?.filter(|_| is_ours) else { return Ok(()) };
+    let Some(text) = file.text_without_hooks()?.filter(|_| is_ours) else { return Ok(()) };
     plan.edit(&file.path, file.text.clone(), text, &format!("remove the hooks for {}", agent.name()))
 }

@@ -15,7 +15,7 @@ use std::{fs, io};
 use super::SetupResult;
 use super::plan::SetupPlan;
 use crate::commands::client::installation::{Installation, stable_program_path};
-use crate::commands::client::user_files::{create_directory, shell_path};
+use crate::commands::client::user_files::{create_directory, shell_quote_path};
 
 const SCRIPT: &str = r#"#!/bin/sh
 # Written by `aep-relay setup`. Runs aep-relay, and finds it again if an upgrade has moved it.
@@ -46,13 +46,13 @@ echo "the setup of aep-relay was removed; run 'aep-relay setup'" >&2
 exit 127
 "#;
 
-fn script_for(link: &Path) -> SetupResult<String> {
-    Ok(SCRIPT.replacen("LINK", &shell_path(link)?, 1))
+fn launcher_script(link: &Path) -> SetupResult<String> {
+    Ok(SCRIPT.replacen("LINK", &shell_quote_path(link)?, 1))
 }
 
 /// Returns whether the installed script is the one that this release writes.
 pub(super) fn is_current(installation: &Installation) -> SetupResult<bool> {
-    let script = script_for(&installation.program_link)?;
+    let script = launcher_script(&installation.program_link)?;
     Ok(fs::read_to_string(&installation.launcher).is_ok_and(|installed| installed == script))
 }
 
@@ -81,14 +81,14 @@ impl<'a> ProgramLauncher<'a> {
 
     pub(super) fn plan(&self, plan: &mut SetupPlan) -> SetupResult<()> {
         if !self.is_linked() {
-            plan.announce(format!("link {} to {}", self.link.display(), self.program.display()));
+            plan.add_description(format!("link {} to {}", self.link.display(), self.program.display()));
         }
-        let script = script_for(self.link)?;
+        let script = launcher_script(self.link)?;
         Ok(plan.write_with_mode(self.script, &script, 0o700, "a launcher that outlasts upgrades")?)
     }
 
     /// Points the link to this program. Hooks may be running, so the link is replaced atomically.
-    pub(super) fn link(&self) -> Result<(), String> {
+    pub(super) fn update_symlink(&self) -> Result<(), String> {
         let next = self.link.with_extension("next");
         let _usually_missing = fs::remove_file(&next);
         let created = self.link.parent().map_or(Ok(()), create_directory).and_then(|()| symlink(&self.program, &next));

@@ -1,8 +1,8 @@
 //! `aep-relay setup`: connects the user's coding agents to a relay that runs as a user service.
 //!
 //! The command merges its flags into the saved choices, computes every file that follows from them (`plan.rs`), lists
-//! the differences and applies them. `hooks.rs` handles the agents' settings, `services.rs` and `manager.rs` the
-//! services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in `reach.rs`
+//! the differences and applies them. `hooks.rs` handles the agents' settings, `services.rs` and `service_manager.rs` the
+//! services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in `reachability.rs`
 //! and `delivery.rs`.
 //!
 //! Invariants: nothing changes before the whole plan is known to be valid. The token is printed only to a terminal, and
@@ -14,11 +14,11 @@ mod delivery;
 pub(in crate::commands) mod doctor;
 mod hooks;
 mod launcher;
-mod manager;
 mod notifier;
 mod plan;
-mod reach;
+mod reachability;
 mod relay_config;
+mod service_manager;
 mod services;
 mod sign_in;
 
@@ -28,12 +28,12 @@ use std::io::{self, IsTerminal, Write};
 use super::installation::{Installation, SetupChoices, new_token, read_token};
 use super::notify::delivery_test::send_test;
 use super::user_files::create_directory;
-use crate::commands::terminal::printable;
+use crate::commands::terminal::escape_unprintable;
 use crate::ops::auth::Token;
 use crate::ops::config::{Config, PORT_DEFAULT, SetupCommand, Source};
 use launcher::ProgramLauncher;
-use manager::UserServiceManager;
 use plan::SetupPlan;
+use service_manager::UserServiceManager;
 use services::UserService;
 
 type SetupResult<T> = Result<T, Box<dyn Error>>;
@@ -44,19 +44,21 @@ pub(in crate::commands) fn run(command: &SetupCommand, config: &Config) -> Setup
     if command.removes {
         // Damaged choices must not prevent a removal.
         if let Err(error) = &earlier {
-            say(&format!("Warning: {error}.\nHooks are therefore removed only from the agents' usual directories."))?;
+            print_lines(&format!(
+                "Warning: {error}.\nHooks are therefore removed only from the agents' usual directories."
+            ))?;
         }
         remove(command, &installation, earlier.ok().flatten().as_ref(), manager.as_ref())?;
         return Ok(0);
     }
     let earlier = earlier?;
-    let choices = choose(command, config, &installation, earlier.as_ref())?;
+    let choices = merge_choices(command, config, &installation, earlier.as_ref())?;
     SetupRun { command, installation, earlier, choices, manager }.install()?;
     Ok(0)
 }
 
 /// Applies the command's flags to the earlier choices.
-fn choose(
+fn merge_choices(
     command: &SetupCommand,
     config: &Config,
     installation: &Installation,
@@ -72,7 +74,7 @@ fn choose(
     if let Some(agents) = &command.agents {
         choices.agents = agents.iter().map(|agent| agent.name().to_owned()).collect();
     }
-    let files = hooks::chosen_files(&choices).into_iter();
+    let files = hooks::chosen_settings_files(&choices).into_iter();
     choices.settings_files = files.map(|(agent, path)| (agent.name().to_owned(), path)).collect();
     choices.hook_flags = command.hook_flags.clone().or(choices.hook_flags);
     choices.link = command.link.as_ref().map(ToString::to_string).or(choices.link).filter(|_| !command.forgets_link);
@@ -107,7 +109,7 @@ impl SetupRun<'_> {
         plan.create(&installation.relay_config, relay_config::INITIAL_TEXT, "the relay's settings")?;
         plan.write(&installation.choices, &(simd_json::to_string(choices)? + "\n"), "your choices")?;
         let destination = notifier::plan(command, installation, choices, &mut plan)?;
-        let services = UserService::chosen(installation, choices, destination.as_deref())?;
+        let services = UserService::from_choices(installation, choices, destination.as_deref())?;
         let advice = hooks::plan(command, installation, choices, self.earlier.as_ref(), &mut plan)?;
         if let Some(manager) = manager {
             manager.plan(&services, &mut plan)?;
@@ -117,43 +119,45 @@ impl SetupRun<'_> {
             return Ok(());
         }
 
-        launcher.link()?;
+        launcher.update_symlink()?;
         installation.notify_state.parent().map_or(Ok(()), create_directory)?;
         if let Some(manager) = manager {
             manager.stop_others(&services)?;
         }
         plan.apply()?;
-        let token = read_token(&installation.token).ok_or_else(|| reach::invalid_token(installation))?;
+        let token = read_token(&installation.token).ok_or_else(|| reachability::invalid_token_message(installation))?;
         if let Some(manager) = manager {
             manager.restart(&services)?;
             let advise = |why| format!("{why}. {}", manager.log_advice(services::RELAY));
-            reach::wait_for_relay(choices, &token).map_err(advise)?;
+            reachability::wait_for_relay(choices, &token).map_err(advise)?;
         } else {
-            say("\nThere is no systemd or launchd for your user. Start the following now and after each reboot:\n")?;
-            services.iter().try_for_each(|service| say(&format!("  {}", service.shell_line())))?;
-            if reach::check_relay(&choices.url(), &token).is_err() {
-                say("\nThen run `aep-relay setup` again, to sign in.")?;
-                return advice.iter().try_for_each(|line| say(line));
+            print_lines(
+                "\nThere is no systemd or launchd for your user. Start the following now and after each reboot:\n",
+            )?;
+            services.iter().try_for_each(|service| print_lines(&format!("  {}", service.shell_line())))?;
+            if reachability::check_relay(&choices.url(), &token).is_err() {
+                print_lines("\nThen run `aep-relay setup` again, to sign in.")?;
+                return advice.iter().try_for_each(|line| print_lines(line));
             }
         }
-        say("")?;
-        sign_in::show_page(installation, choices, &token)?;
-        advice.iter().try_for_each(|line| say(line))?;
-        let phone = choices.link.as_deref().map_or(Ok(()), |link| sign_in::show_phone(link, choices, &token));
+        print_lines("")?;
+        sign_in::show_watch_page_link(installation, choices, &token)?;
+        advice.iter().try_for_each(|line| print_lines(line))?;
+        let phone = choices.link.as_deref().map_or(Ok(()), |link| sign_in::show_phone_qr_code(link, choices, &token));
         if let Some(service) = services.get(1).filter(|_| command.link.is_some() || command.notify.is_some()) {
             self.test_notifier(service, &token)?;
-            say("Sent a test notification.")?;
+            print_lines("Sent a test notification.")?;
         }
         phone?;
-        say("To check everything:  aep-relay doctor")
+        print_lines("To check everything:  aep-relay doctor")
     }
 
     /// Sends a test notification: through the service if it has been started, or else from this process.
     fn test_notifier(&self, service: &UserService, token: &Token) -> SetupResult<()> {
-        let command = notifier::parse(&service.command)?;
+        let command = notifier::parse_notify_command(&service.command)?;
         match &self.manager {
-            Some(manager) => delivery::test(&command, token, &manager.log_advice(service.name)),
-            None => Ok(send_test(&command).map_err(|why| delivery::not_delivered(&why))?),
+            Some(manager) => delivery::test_delivery(&command, token, &manager.log_advice(service.name)),
+            None => Ok(send_test(&command).map_err(|why| delivery::not_delivered_message(&why))?),
         }
     }
 
@@ -165,9 +169,9 @@ impl SetupRun<'_> {
                 let keeps_port = self.earlier.as_ref().is_none_or(|earlier| earlier.port == self.choices.port);
                 keeps_port && manager.is_running(services::RELAY)
             }
-            None => token.is_some_and(|token| reach::check_relay(&url, &token).is_ok()),
+            None => token.is_some_and(|token| reachability::check_relay(&url, &token).is_ok()),
         };
-        if reach::is_port_in_use(self.choices.port) && !is_ours() {
+        if reachability::is_port_in_use(self.choices.port) && !is_ours() {
             let advice = "stop it, or choose another port with --port. Nothing was changed";
             return Err(format!("another program listens on {url}, perhaps a relay that you started; {advice}").into());
         }
@@ -188,28 +192,30 @@ fn remove(
     launcher::plan_removal(installation, &mut plan)?;
     plan.delete(&installation.choices, "your choices");
     if plan.lines().is_empty() {
-        return say("There is nothing to remove.");
+        return print_lines("There is nothing to remove.");
     }
     if !confirm(command, &plan)? {
         return Ok(());
     }
     manager.map_or(Ok(()), |manager| manager.stop_others(&[]))?;
     plan.apply()?;
-    manager
-        .map_or_else(|| say("\nStop the relay and `notify` if they are running."), |manager| manager.restart(&[]))?;
-    say("\nThe token, the relay's settings, the history and the idle launcher stay until you delete them:")?;
+    manager.map_or_else(
+        || print_lines("\nStop the relay and `notify` if they are running."),
+        |manager| manager.restart(&[]),
+    )?;
+    print_lines("\nThe token, the relay's settings, the history and the idle launcher stay until you delete them:")?;
     let kept = [&installation.token, &installation.relay_config, &installation.data, &installation.launcher];
-    kept.iter().filter(|path| path.exists()).try_for_each(|path| say(&format!("  {}", path.display())))
+    kept.iter().filter(|path| path.exists()).try_for_each(|path| print_lines(&format!("  {}", path.display())))
 }
 
 /// Lists the changes, and returns whether to make them. Asks first if the input is a terminal.
 fn confirm(command: &SetupCommand, plan: &SetupPlan) -> SetupResult<bool> {
     if plan.lines().is_empty() {
-        say("The files are up to date.")?;
+        print_lines("The files are up to date.")?;
         return Ok(!command.is_dry_run);
     }
-    say(if command.is_dry_run { "setup would:" } else { "setup will:" })?;
-    plan.lines().iter().try_for_each(|line| say(&format!("  {line}")))?;
+    print_lines(if command.is_dry_run { "setup would:" } else { "setup will:" })?;
+    plan.lines().iter().try_for_each(|line| print_lines(&format!("  {line}")))?;
     if command.is_dry_run || command.skips_question || !io::stdin().is_terminal() {
         return Ok(!command.is_dry_run);
     }
@@ -222,8 +228,8 @@ fn confirm(command: &SetupCommand, plan: &SetupPlan) -> SetupResult<bool> {
 }
 
 /// Prints lines of text. A closed output is ignored, so that it cannot end the command halfway through its changes.
-fn say(text: &str) -> SetupResult<()> {
-    match text.split('\n').try_for_each(|line| writeln!(io::stdout(), "{}", printable(line))) {
+fn print_lines(text: &str) -> SetupResult<()> {
+    match text.split('\n').try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(line))) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(()),
     }

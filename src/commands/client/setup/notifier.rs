@@ -7,7 +7,7 @@ use super::plan::SetupPlan;
 use super::{SetupResult, delivery};
 use crate::commands::client::installation::{Installation, SetupChoices};
 use crate::commands::client::notify;
-use crate::commands::client::user_files::path_text;
+use crate::commands::client::user_files::absolute_path_string;
 use crate::ops::config::{NotifyCommand, SecretSource, SetupCommand, Subcommand};
 
 /// The variables that name the CAs which `notify` trusts. A service does not inherit them from the user's shell.
@@ -20,7 +20,7 @@ pub(super) fn environment(earlier: &[(String, String)]) -> io::Result<Vec<(Strin
         if let Some(value) = env::var_os(name).filter(|value| !value.is_empty()) {
             // A service has another working directory.
             let paths = env::split_paths(&value).filter(|path| !path.as_os_str().is_empty());
-            let paths = paths.map(|path| path_text(&path)).collect::<io::Result<Vec<_>>>()?;
+            let paths = paths.map(|path| absolute_path_string(&path)).collect::<io::Result<Vec<_>>>()?;
             variables.push((name.to_owned(), paths.join(":")));
         } else {
             let exists = |paths: &str| env::split_paths(paths).any(|path| path.exists());
@@ -46,7 +46,10 @@ pub(super) fn plan(
         None => saved_destination(installation)?,
     };
     let words = [vec!["aep-relay".to_owned()], arguments(installation, choices, &destination)?].concat();
-    notify::check_settings(&NotifyCommand { to: Some(SecretSource::Value(destination.clone())), ..parse(&words)? })?;
+    notify::check_settings(&NotifyCommand {
+        to: Some(SecretSource::Value(destination.clone())),
+        ..parse_notify_command(&words)?
+    })?;
     plan.write(&installation.notify_url, &format!("{destination}\n"), "where notifications go")?;
     Ok(Some(destination))
 }
@@ -58,15 +61,16 @@ pub(super) fn arguments(
     destination: &str,
 ) -> SetupResult<Vec<String>> {
     let format = if destination.starts_with("https://hooks.slack.com/") { "slack" } else { "ntfy" };
-    let (to, state) = (path_text(&installation.notify_url)?, path_text(&installation.notify_state)?);
+    let (to, state) =
+        (absolute_path_string(&installation.notify_url)?, absolute_path_string(&installation.notify_state)?);
     let url = choices.url().to_string();
     let own = ["notify", "--url", &url, "--to-file", &to, "--format", format, "--state", &state];
     let link = choices.link.iter().flat_map(|link| ["--link", link]);
     let flags = choices.notify_flags.iter().flatten().map(String::as_str);
     let mut arguments: Vec<_> = own.into_iter().chain(link).chain(flags).map(str::to_owned).collect();
-    let command = parse(&[&["aep-relay".to_owned()], &arguments[..]].concat())?;
+    let command = parse_notify_command(&[&["aep-relay".to_owned()], &arguments[..]].concat())?;
     // A notifier that is limited to some sessions must still see the event of a test.
-    if delivery::accepted(&command, "session").is_some() {
+    if delivery::filter_values(&command, "session").is_some() {
         arguments.extend(["--session".to_owned(), delivery::test_session(&command)]);
     }
     Ok(arguments)
@@ -83,7 +87,7 @@ pub(super) fn saved_destination(installation: &Installation) -> Result<String, S
     url.ok_or_else(|| format!("{} holds no URL; run `aep-relay setup` with --notify or --no-notify", file.display()))
 }
 
-pub(super) fn parse(words: &[String]) -> Result<NotifyCommand, String> {
+pub(super) fn parse_notify_command(words: &[String]) -> Result<NotifyCommand, String> {
     match parse_command(words).map_err(|error| format!("--notify-flags: {error}"))? {
         Subcommand::Notify(command) => Ok(command),
         _ => Err("--notify-flags must hold only flags of `aep-relay notify`".to_owned()),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 
 use super::SetupResult;
-use crate::commands::client::user_files::{read_text, replace};
+use crate::commands::client::user_files::{read_text, replace_atomically};
 
 #[derive(Default)]
 pub(super) struct SetupPlan {
@@ -31,7 +31,7 @@ impl SetupPlan {
     }
 
     /// Lists a step that the caller takes itself.
-    pub(super) fn announce(&mut self, line: String) {
+    pub(super) fn add_description(&mut self, line: String) {
         self.lines.push(line);
     }
 
@@ -82,9 +82,8 @@ impl SetupPlan {
             FileChange::Write { path, before, .. } if read(path)? != *before => {
                 Err(format!("{} has changed in the meantime; run the command again", path.display()))
             }
-            FileChange::Write { path, text, mode, .. } => {
-                replace(path, text, *mode).map_err(|error| format!("cannot write {}: {error}", path.display()))
-            }
+            FileChange::Write { path, text, mode, .. } => replace_atomically(path, text, *mode)
+                .map_err(|error| format!("cannot write {}: {error}", path.display())),
             // Disabling a service may have deleted its file.
             FileChange::Delete(path) if path.symlink_metadata().is_err() => Ok(()),
             FileChange::Delete(path) => {

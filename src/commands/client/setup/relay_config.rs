@@ -5,7 +5,7 @@ use toml::de::DeTable;
 use super::SetupResult;
 use super::arguments::parse_config;
 use crate::commands::client::installation::{Installation, SetupChoices, read_token};
-use crate::commands::client::user_files::{path_text, read_text};
+use crate::commands::client::user_files::{absolute_path_string, read_text};
 use crate::ops::config::{Config, Host};
 use crate::ops::origins::Origins;
 
@@ -20,7 +20,7 @@ const FIXED_SETTINGS: [&str; 6] = ["port", "listen", "tls-cert", "token-file", "
 
 /// Returns the relay's arguments. Fails unless the file lets the relay start, and lets the hooks and the page reach it.
 pub(super) fn relay_arguments(installation: &Installation, choices: &SetupChoices) -> SetupResult<Vec<String>> {
-    let (path, data) = (path_text(&installation.relay_config)?, path_text(&installation.data)?);
+    let (path, data) = (absolute_path_string(&installation.relay_config)?, absolute_path_string(&installation.data)?);
     let text = read_text(&installation.relay_config).map_err(|error| format!("cannot read {path}: {error}"))?;
     let table = text.as_deref().and_then(|text| DeTable::parse(text).ok());
     let mut names = table.iter().flat_map(|table| table.get_ref().keys()).map(|key| key.get_ref().as_ref());
@@ -29,7 +29,7 @@ pub(super) fn relay_arguments(installation: &Installation, choices: &SetupChoice
     }
     let own = ["--port", &choices.port.to_string(), "--history", "--data-dir", &data].map(str::to_owned);
     let file = ["--config".to_owned(), path.clone()];
-    let token = ["--token-file".to_owned(), path_text(&installation.token)?];
+    let token = ["--token-file".to_owned(), absolute_path_string(&installation.token)?];
 
     // Before the first run, the two files do not exist yet.
     let existing = [(text.is_some(), &file), (read_token(&installation.token).is_some(), &token)];
@@ -51,7 +51,7 @@ fn check_is_reachable(config: &Config, choices: &SetupChoices) -> Result<(), Str
         return Err("no question can be answered without the page; remove the setting page".to_owned());
     }
     for address in [choices.url().to_string()].iter().chain(&choices.link) {
-        let origin = origin_of(address);
+        let origin = browser_origin(address);
         if matches!(config.origins, Origins::Listed(_)) && !config.origins.allows(origin.as_bytes()) {
             return Err(format!("the page at {address} cannot connect; add {origin} to origins"));
         }
@@ -60,7 +60,7 @@ fn check_is_reachable(config: &Config, choices: &SetupChoices) -> Result<(), Str
 }
 
 /// Returns the `Origin` that a browser sends for a page at `address`.
-fn origin_of(address: &str) -> String {
+fn browser_origin(address: &str) -> String {
     let origin = address.split('/').take(3).collect::<Vec<_>>().join("/").to_lowercase();
     let default_port = if origin.starts_with("https:") { ":443" } else { ":80" };
     origin.strip_suffix(default_port).unwrap_or(&origin).to_owned()

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::{SetupResult, notifier, relay_config};
 use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::client::user_files::{path_text, shell_line};
+use crate::commands::client::user_files::{absolute_path_string, shell_join};
 
 pub(super) const RELAY: &str = "aep-relay";
 pub(super) const NOTIFIER: &str = "aep-relay-notify";
@@ -23,13 +23,13 @@ pub(super) struct UserService {
 
 impl UserService {
     /// Returns the relay, and then the notifier if there is a `destination`.
-    pub(super) fn chosen(
+    pub(super) fn from_choices(
         installation: &Installation,
         choices: &SetupChoices,
         destination: Option<&str>,
     ) -> SetupResult<Vec<Self>> {
-        let launcher = path_text(&installation.launcher)?;
-        let token = ["--token-file".to_owned(), path_text(&installation.token)?];
+        let launcher = absolute_path_string(&installation.launcher)?;
+        let token = ["--token-file".to_owned(), absolute_path_string(&installation.token)?];
         let relay = [launcher.clone()].into_iter().chain(relay_config::relay_arguments(installation, choices)?);
         let mut services = vec![Self { name: RELAY, command: relay.collect(), environment: Vec::new() }];
         if let Some(destination) = destination {
@@ -40,26 +40,32 @@ impl UserService {
         Ok(services)
     }
 
-    fn assignments(&self) -> impl Iterator<Item = String> {
+    fn environment_assignments(&self) -> impl Iterator<Item = String> {
         self.environment.iter().map(|(name, value)| format!("{name}={value}"))
     }
 
     /// Returns the shell command that starts the service without a manager.
     pub(super) fn shell_line(&self) -> String {
         let env = (!self.environment.is_empty()).then(|| "env".to_owned());
-        shell_line(&env.into_iter().chain(self.assignments()).chain(self.command.iter().cloned()).collect::<Vec<_>>())
+        shell_join(
+            &env.into_iter()
+                .chain(self.environment_assignments())
+                .chain(self.command.iter().cloned())
+                .collect::<Vec<_>>(),
+        )
     }
 
     /// Returns the systemd unit. It restarts without a limit, because the program is missing during some upgrades.
-    pub(super) fn unit(&self) -> String {
+    pub(super) fn systemd_unit(&self) -> String {
         let (description, settings) = match self.name {
             RELAY => ("Relay for coding agents' events".to_owned(), "Type=notify\nRestartSec=2"),
             _ => (format!("Notifications about coding agents\nAfter={RELAY}.service"), "RestartSec=10"),
         };
         // systemd refuses some characters in the program's own path, but not in its arguments.
-        let command = self.command.iter().map(|word| unit_word(&word.replace('$', "$$"))).collect::<Vec<_>>().join(" ");
+        let command =
+            self.command.iter().map(|word| quote_for_systemd(&word.replace('$', "$$"))).collect::<Vec<_>>().join(" ");
         let environment: String =
-            self.assignments().map(|word| format!("Environment={}\n", unit_word(&word))).collect();
+            self.environment_assignments().map(|word| format!("Environment={}\n", quote_for_systemd(&word))).collect();
         format!(
             "# {MARK} To change it, use `systemctl --user edit {name}`.\n\
              [Unit]\nDescription={description}\nStartLimitIntervalSec=0\n\n\
@@ -74,7 +80,7 @@ impl UserService {
     /// Returns the property list of a launchd agent that appends its messages to `log`.
     ///
     /// launchd throttles the CPU and I/O of every `ProcessType` but `Interactive`, and an agent waits for these services.
-    pub(super) fn property_list(&self, log: &Path) -> io::Result<String> {
+    pub(super) fn launchd_plist(&self, log: &Path) -> io::Result<String> {
         let arguments: String = self.command.iter().map(|word| format!("    {}\n", xml_string(word))).collect();
         let variable = |(name, value): &(String, String)| format!("<key>{name}</key>{}", xml_string(value));
         let environment: String = self.environment.iter().map(variable).collect();
@@ -87,13 +93,13 @@ impl UserService {
              <key>RunAtLoad</key><true/>\n  <key>KeepAlive</key><true/>\n  \
              <key>Umask</key><integer>63</integer>\n  <key>StandardErrorPath</key>{}\n</dict>\n</plist>\n",
             xml_string(self.name),
-            xml_string(&path_text(log)?)
+            xml_string(&absolute_path_string(log)?)
         ))
     }
 }
 
 /// Quotes one word of a unit, in which systemd would expand `%`. It expands `$` only in a command.
-fn unit_word(word: &str) -> String {
+fn quote_for_systemd(word: &str) -> String {
     let escaped = word.chars().map(|character| match character {
         '%' | '\\' => format!("{character}{character}"),
         '"' => "\\\"".to_owned(),

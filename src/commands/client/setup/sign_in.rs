@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
 
-use super::{SetupResult, reach, say};
+use super::{SetupResult, print_lines, reachability};
 use crate::commands::client::installation::{Installation, SetupChoices};
 use crate::commands::http::percent_encode;
 use crate::ops::auth::Token;
@@ -20,9 +20,13 @@ fn sign_in_link(address: &str, token: &Token) -> String {
 }
 
 /// Tells the user how to open the watch page on this machine.
-pub(super) fn show_page(installation: &Installation, choices: &SetupChoices, token: &Token) -> SetupResult<()> {
+pub(super) fn show_watch_page_link(
+    installation: &Installation,
+    choices: &SetupChoices,
+    token: &Token,
+) -> SetupResult<()> {
     let url = choices.url().to_string();
-    say(&if io::stdout().is_terminal() {
+    print_lines(&if io::stdout().is_terminal() {
         format!("The relay is running. Open its page:  {}", sign_in_link(&url, token))
     } else {
         format!("The relay is running. Open {url}/ and enter the token from {}.", installation.token.display())
@@ -30,15 +34,17 @@ pub(super) fn show_page(installation: &Installation, choices: &SetupChoices, tok
 }
 
 /// Shows a QR code for the phone, if its address leads to this relay. Any other page there could read the token.
-pub(super) fn show_phone(link: &str, choices: &SetupChoices, token: &Token) -> SetupResult<()> {
-    reach::check_link(link, choices, token)?;
+pub(super) fn show_phone_qr_code(link: &str, choices: &SetupChoices, token: &Token) -> SetupResult<()> {
+    reachability::check_phone_url(link, choices, token)?;
     if !io::stdout().is_terminal() {
-        return say("For the QR code that signs your phone in, run `aep-relay setup` in a terminal.");
+        return print_lines("For the QR code that signs your phone in, run `aep-relay setup` in a terminal.");
     }
-    say(&format!("\nScan this to sign your phone in at {link}. It holds the token, so keep it to yourself.\n"))?;
+    print_lines(&format!(
+        "\nScan this to sign your phone in at {link}. It holds the token, so keep it to yourself.\n"
+    ))?;
     let code = QrCode::with_error_correction_level(sign_in_link(link, token), EcLevel::L)?;
     for line in code.render::<Dense1x2>().build().lines() {
         writeln!(io::stdout(), "{QR_COLOURS}{line}{DEFAULT_COLOURS}")?;
     }
-    say("")
+    print_lines("")
 }

@@ -27,11 +27,11 @@ pub(super) struct CatchUp {
 impl CatchUp {
     /// Plans a catch-up, or returns `None` if the subscription replays all that is needed.
     pub(super) fn plan(sessions: &FollowedSessions, includes_new_sessions: bool) -> Option<Self> {
-        let resumed = sessions.resumed();
+        let resumed = sessions.resume_positions();
         if !includes_new_sessions && resumed.len() == sessions.count() {
             return None;
         }
-        let all = sessions.all().into_iter().map(|known| {
+        let all = sessions.all_positions().into_iter().map(|known| {
             let position = known.position();
             (known.session, MissedEvents::After(position))
         });

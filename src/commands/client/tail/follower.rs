@@ -6,15 +6,15 @@
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::time::Duration;
 
+use super::dedup::RecentEvents;
 use super::positions::FollowedSessions;
-use super::recent::RecentEvents;
 use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::commands::client::error::LinkError;
 use crate::commands::client::feed::Feed;
-use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
-use crate::commands::client::show::OutputFormat;
-use crate::commands::client::{interrupt, notice};
-use crate::commands::terminal::printable;
+use crate::commands::client::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
+use crate::commands::client::output::OutputFormat;
+use crate::commands::client::{interrupt, print_notice};
+use crate::commands::terminal::escape_unprintable;
 
 /// Decides whether an event is printed.
 type EventSelector<'a> = dyn FnMut(&EventAttributes<'_>) -> bool + 'a;
@@ -93,27 +93,27 @@ impl<'a> Follower<'a> {
     }
 
     /// Reads a feed with cursors, which has opened at `cursor`.
-    pub(super) fn read_from(&mut self, feed: &mut Feed, cursor: String) -> io::Result<FeedEnd> {
+    pub(super) fn read_from_cursor(&mut self, feed: &mut Feed, cursor: String) -> io::Result<FeedEnd> {
         (self.cursor, self.phase) = (Some(cursor), CursorPhase::Replay { began_exact: self.is_cursor_exact });
         let end = self.read(feed, &mut |_| true);
         self.phase = CursorPhase::Unused;
         end
     }
 
-    /// Prints events that were read ahead, even if [`Self::skip`] has seen them.
+    /// Prints events that were read ahead, even if [`Self::skip_replay`] has seen them.
     pub(super) fn print_all(&mut self, events: impl IntoIterator<Item = String>) -> io::Result<()> {
         for text in events {
             if self.left > 0 {
                 let attrs = EventAttributes::read(&text);
-                self.recent.is_new(&attrs.source, &attrs.id);
-                self.count(&attrs);
-                self.format.event(&mut self.out, &text, &attrs)?;
+                self.recent.insert(&attrs.source, &attrs.id);
+                self.record_printed(&attrs);
+                self.format.print_event(&mut self.out, &text, &attrs)?;
             }
         }
         self.out.flush()
     }
 
-    fn count(&mut self, printed: &EventAttributes<'_>) {
+    fn record_printed(&mut self, printed: &EventAttributes<'_>) {
         self.left -= 1;
         self.is_cursor_exact = false;
         if let Some(position) = printed.position {
@@ -125,11 +125,11 @@ impl<'a> Follower<'a> {
         &self.sessions
     }
 
-    pub(super) fn retry(&self) -> Option<Duration> {
+    pub(super) fn retry_delay(&self) -> Option<Duration> {
         self.retry
     }
 
-    pub(super) fn left(&self) -> u64 {
+    pub(super) fn remaining_count(&self) -> u64 {
         self.left
     }
 
@@ -140,13 +140,13 @@ impl<'a> Follower<'a> {
     }
 
     /// Halves the number of positions sent in `from`. Returns false if none was being sent.
-    pub(super) fn resume_fewer(&mut self) -> bool {
-        self.sessions.resume_fewer()
+    pub(super) fn halve_resume_positions(&mut self) -> bool {
+        self.sessions.halve_resume_positions()
     }
 
     /// Marks the events of a replay as seen without printing them, except in sessions that already have a position.
     /// The positions change only if the replay completes. Passes each event to `observe`, and returns the last cursor.
-    pub(super) fn skip(
+    pub(super) fn skip_replay(
         &mut self,
         mut replay: Feed,
         observe: &mut dyn FnMut(&str, &EventAttributes<'_>),
@@ -155,7 +155,7 @@ impl<'a> Follower<'a> {
         let mut cursor = None;
         loop {
             while let Some((received, parsed)) = replay.next() {
-                if let Some(mark) = CursorMark::read(received, &parsed).filter(|mark| mark.ends_replay) {
+                if let Some(mark) = ReceivedCursor::from_message(received, &parsed).filter(|mark| mark.ends_replay) {
                     cursor = Some(mark.cursor.into_owned());
                 }
                 let text = match parsed {
@@ -166,13 +166,13 @@ impl<'a> Follower<'a> {
                 let attrs = EventAttributes::read(&text);
                 observe(&text, &attrs);
                 match attrs.position {
-                    _ if self.sessions.of(&attrs.session).is_some() => {}
+                    _ if self.sessions.position(&attrs.session).is_some() => {}
                     Some(position) => skipped.advance(&attrs.session, position),
-                    None => _ = self.recent.is_new(&attrs.source, &attrs.id),
+                    None => _ = self.recent.insert(&attrs.source, &attrs.id),
                 }
             }
-            if !replay.wait()? {
-                skipped.all().iter().for_each(|last| self.sessions.advance(&last.session, last.position()));
+            if !replay.wait_for_input()? {
+                skipped.all_positions().iter().for_each(|last| self.sessions.advance(&last.session, last.position()));
                 return Ok(cursor);
             }
         }
@@ -192,10 +192,10 @@ impl<'a> Follower<'a> {
                 if let ServerMessage::Ending(reason) = parsed {
                     why = Some(reason);
                 }
-                self.handle(received, &parsed, is_wanted)?;
-                self.retry = retry_delay(received).or(self.retry);
+                self.handle_message(received, &parsed, is_wanted)?;
+                self.retry = parse_retry_delay(received).or(self.retry);
                 if self.phase != CursorPhase::Unused
-                    && let Some(mark) = CursorMark::read(received, &parsed)
+                    && let Some(mark) = ReceivedCursor::from_message(received, &parsed)
                 {
                     if mark.ends_replay {
                         self.phase = CursorPhase::Live;
@@ -212,7 +212,7 @@ impl<'a> Follower<'a> {
             if self.left == 0 {
                 return Ok(FeedEnd::Done);
             }
-            match feed.wait() {
+            match feed.wait_for_input() {
                 Ok(true) => {}
                 Ok(false) => return Ok(why.map_or(FeedEnd::Ended, |why| FeedEnd::Broken(why.to_owned()))),
                 Err(error) => return Ok(FeedEnd::Broken(why.map_or_else(|| error.to_string(), str::to_owned))),
@@ -220,7 +220,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    fn handle(
+    fn handle_message(
         &mut self,
         received: &[u8],
         parsed: &ServerMessage<'_>,
@@ -229,27 +229,32 @@ impl<'a> Follower<'a> {
         match parsed {
             ServerMessage::Event(text) => {
                 let attrs = EventAttributes::read(text);
-                if !is_wanted(&attrs) || !self.recent.is_new(&attrs.source, &attrs.id) {
+                if !is_wanted(&attrs) || !self.recent.insert(&attrs.source, &attrs.id) {
                     return Ok(());
                 }
-                self.count(&attrs);
+                self.record_printed(&attrs);
                 if !self.is_raw {
-                    return self.format.event(&mut self.out, text, &attrs);
+                    return self.format.print_event(&mut self.out, text, &attrs);
                 }
             }
             ServerMessage::Gap { session, earliest } => {
-                let after = self.sessions.of(session).map(|last| format!(" after {last} and")).unwrap_or_default();
-                self.notify(&format!("gap in {session}: events{after} before {earliest} are no longer retained"))?;
+                let after =
+                    self.sessions.position(session).map(|last| format!(" after {last} and")).unwrap_or_default();
+                self.print_notice(&format!(
+                    "gap in {session}: events{after} before {earliest} are no longer retained"
+                ))?;
             }
             ServerMessage::Dropped(count) => {
-                self.notify(&format!("dropped: {count} debug or info events, because this command read too slowly"))?;
+                self.print_notice(&format!(
+                    "dropped: {count} debug or info events, because this command read too slowly"
+                ))?;
             }
-            ServerMessage::CursorGap(reason) => self.notify(&format!("gap: {reason}"))?,
+            ServerMessage::CursorGap(reason) => self.print_notice(&format!("gap: {reason}"))?,
             ServerMessage::Ending(_) | ServerMessage::Other => {}
         }
         if self.is_raw && self.is_terminal {
             for line in String::from_utf8_lossy(received).lines() {
-                writeln!(self.out, "{}", printable(line))?;
+                writeln!(self.out, "{}", escape_unprintable(line))?;
             }
         } else if self.is_raw {
             self.out.write_all(received)?;
@@ -261,9 +266,9 @@ impl<'a> Follower<'a> {
     }
 
     /// Prints a notice, after flushing the events that precede it.
-    fn notify(&mut self, text: &str) -> io::Result<()> {
+    fn print_notice(&mut self, text: &str) -> io::Result<()> {
         self.out.flush()?;
-        notice(text);
+        print_notice(text);
         Ok(())
     }
 }

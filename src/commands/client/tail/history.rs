@@ -18,7 +18,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// What the pages of `/history` report besides their items.
 #[derive(Default)]
-pub(super) struct HistoryNotes {
+pub(super) struct HistoryPageInfo {
     /// The first page's cursor, for the events that follow.
     pub(super) cursor: Option<String>,
     /// Whether a page left out a damaged event.
@@ -34,16 +34,16 @@ pub(super) struct LastMatch {
 
 pub(super) struct HistoryClient<'a> {
     subscription: &'a TailSubscription<'a>,
-    notes: HistoryNotes,
+    notes: HistoryPageInfo,
     is_incomplete: bool,
 }
 
 impl<'a> HistoryClient<'a> {
     pub(super) fn new(subscription: &'a TailSubscription<'a>) -> Self {
-        Self { subscription, notes: HistoryNotes::default(), is_incomplete: false }
+        Self { subscription, notes: HistoryPageInfo::default(), is_incomplete: false }
     }
 
-    pub(super) fn into_notes(self) -> HistoryNotes {
+    pub(super) fn into_page_info(self) -> HistoryPageInfo {
         self.notes
     }
 
@@ -54,7 +54,7 @@ impl<'a> HistoryClient<'a> {
 
     /// Lists at least `count` sessions if there are that many, the most recently active first. Older relays ignore
     /// `since`.
-    pub(super) fn sessions(&mut self, count: usize, since_ms: Option<i64>) -> Result<Vec<LastMatch>, LinkError> {
+    pub(super) fn fetch_sessions(&mut self, count: usize, since_ms: Option<i64>) -> Result<Vec<LastMatch>, LinkError> {
         self.is_incomplete = false;
         let since = since_ms.and_then(rfc3339::format_ms);
         let since = since.map(|time| format!("&since={}", percent_encode(&time))).unwrap_or_default();
@@ -70,7 +70,7 @@ impl<'a> HistoryClient<'a> {
     }
 
     /// Returns at least the last `count` events of a session if it has that many, the newest first.
-    pub(super) fn events(&mut self, session: &str, count: usize) -> Result<Vec<String>, LinkError> {
+    pub(super) fn fetch_events(&mut self, session: &str, count: usize) -> Result<Vec<String>, LinkError> {
         self.read_pages(&format!("&session={}", percent_encode(session)), count, count, |page| {
             let events: Vec<_> = page.member("events").into_iter().flat_map(|list| list.elements()).collect();
             events.iter().rev().map(|event| event.text.to_owned()).collect()
@@ -78,9 +78,9 @@ impl<'a> HistoryClient<'a> {
     }
 
     /// Returns the last position of each session, the most recently active last.
-    pub(super) fn positions(&mut self) -> Result<Vec<(String, EventPosition)>, LinkError> {
+    pub(super) fn fetch_positions(&mut self) -> Result<Vec<(String, EventPosition)>, LinkError> {
         let mut positions = Vec::new();
-        for LastMatch { session, mut position, .. } in self.sessions(usize::MAX, None)?.into_iter().rev() {
+        for LastMatch { session, mut position, .. } in self.fetch_sessions(usize::MAX, None)?.into_iter().rev() {
             if position.is_none() {
                 position = self.last_position(&session)?;
             }
@@ -107,12 +107,15 @@ impl<'a> HistoryClient<'a> {
         count: usize,
         items_of: impl Fn(Value<'_>) -> Vec<T>,
     ) -> Result<Vec<T>, LinkError> {
-        let first =
-            format!("/history?{}&limit={}{parameters}", self.subscription.query(), page_size.min(PAGE_ITEMS_MAX));
+        let first = format!(
+            "/history?{}&limit={}{parameters}",
+            self.subscription.query_string(),
+            page_size.min(PAGE_ITEMS_MAX)
+        );
         let (mut target, mut items) = (first.clone(), Vec::new());
         loop {
             // Without an index for the filter, the relay may have to search all of its events.
-            let text = self.subscription.link.get_within(&target, SEARCH_TIMEOUT)?;
+            let text = self.subscription.link.get_with_timeout(&target, SEARCH_TIMEOUT)?;
             let page =
                 value_at(&text, 0).ok_or_else(|| LinkError::Failed("the relay's history is not JSON".to_owned()))?;
             let word = |name| Some(page.member(name)?.string()?.into_owned());

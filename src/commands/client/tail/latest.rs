@@ -5,9 +5,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::history::{HistoryClient, HistoryNotes, LastMatch};
+use super::history::{HistoryClient, HistoryPageInfo, LastMatch};
+use super::session_replay::list_sessions_from_replay;
 use super::subscription::TailSubscription;
-use super::unlisted::replay_sessions;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
 
@@ -28,7 +28,7 @@ impl LatestEvents {
     }
 
     /// Adds a candidate. The events of each session must be offered in order.
-    pub(super) fn offer(&mut self, text: &str, attrs: &EventAttributes<'_>) {
+    pub(super) fn add_candidate(&mut self, text: &str, attrs: &EventAttributes<'_>) {
         let time = self.times.entry(attrs.session.to_string()).or_insert(i64::MIN);
         *time = attrs.time_ms().unwrap_or(i64::MIN).max(*time);
         self.offered += 1;
@@ -44,24 +44,24 @@ impl LatestEvents {
     }
 
     /// Reads the candidates from `/history`.
-    pub(super) fn read_history(&mut self, subscription: &TailSubscription<'_>) -> Result<HistoryNotes, LinkError> {
+    pub(super) fn read_history(&mut self, subscription: &TailSubscription<'_>) -> Result<HistoryPageInfo, LinkError> {
         let mut history = HistoryClient::new(subscription);
-        let sessions = match subscription.sessions() {
+        let sessions = match subscription.filtered_sessions() {
             Some(named) => named.into_iter().collect::<BTreeSet<_>>().into_iter().collect(),
             None => self.latest_sessions(&mut history)?,
         };
         self.read_sessions(&mut history, sessions)?;
         // With `since`, the relay may be able to rule out the sessions that it cannot list.
         if let Some(since_ms) = self.earliest_wanted_ms().filter(|_| history.is_incomplete()) {
-            history.sessions(usize::MAX, Some(since_ms))?;
+            history.fetch_sessions(usize::MAX, Some(since_ms))?;
         }
         if history.is_incomplete() {
-            let all = latest_first(replay_sessions(subscription)?);
+            let all = sort_latest_first(list_sessions_from_replay(subscription)?);
             self.events.clear();
             self.times.clear();
-            self.read_sessions(&mut history, self.names_of_best(all))?;
+            self.read_sessions(&mut history, self.top_session_names(all))?;
         }
-        Ok(history.into_notes())
+        Ok(history.into_page_info())
     }
 
     /// Returns the earliest time of an event that could still displace one, once there are `count` events.
@@ -71,14 +71,14 @@ impl LatestEvents {
     }
 
     /// Returns the names of the first `count` sessions, the latest last.
-    fn names_of_best(&self, latest_first: Vec<LastMatch>) -> Vec<String> {
+    fn top_session_names(&self, latest_first: Vec<LastMatch>) -> Vec<String> {
         latest_first.into_iter().take(self.count).rev().map(|end| end.session).collect()
     }
 
     fn read_sessions(&mut self, history: &mut HistoryClient<'_>, sessions: Vec<String>) -> Result<(), LinkError> {
         for session in sessions {
-            let newest_first = history.events(&session, self.count)?;
-            newest_first.iter().rev().for_each(|text| self.offer(text, &EventAttributes::read(text)));
+            let newest_first = history.fetch_events(&session, self.count)?;
+            newest_first.iter().rev().for_each(|text| self.add_candidate(text, &EventAttributes::read(text)));
         }
         Ok(())
     }
@@ -86,7 +86,7 @@ impl LatestEvents {
     /// Returns the `count` sessions whose last matching events are the latest, the latest last.
     fn latest_sessions(&self, history: &mut HistoryClient<'_>) -> Result<Vec<String>, LinkError> {
         let mut wanted = self.count.saturating_mul(2);
-        let mut best = latest_first(history.sessions(wanted, None)?);
+        let mut best = sort_latest_first(history.fetch_sessions(wanted, None)?);
         let mut may_have_more = self.count > 0 && best.len() >= wanted;
         // The list is ordered by activity, not by `time`. Each round asks only for the sessions that would displace one
         // of the best so far, because a relay may have to load every session that it lists.
@@ -95,16 +95,16 @@ impl LatestEvents {
             // The growth ends the search even if new events keep coming, or if the relay ignores `since`.
             wanted = wanted.saturating_add(wanted / 2);
             let since_ms = best.last().and_then(|last| last.time_ms).map(|time| time + 1);
-            let candidates = history.sessions(wanted, since_ms)?;
+            let candidates = history.fetch_sessions(wanted, since_ms)?;
             may_have_more = candidates.len() >= wanted;
-            best = merge_later(history, best, candidates)?;
+            best = merge_later_matches(history, best, candidates)?;
         }
-        Ok(self.names_of_best(best))
+        Ok(self.top_session_names(best))
     }
 }
 
 /// Adds the candidates that may displace one of `best`. Both `best` and the result have the latest first.
-fn merge_later(
+fn merge_later_matches(
     history: &mut HistoryClient<'_>,
     mut best: Vec<LastMatch>,
     candidates: Vec<LastMatch>,
@@ -112,14 +112,14 @@ fn merge_later(
     let cutoff = best.last().and_then(|last| last.time_ms);
     let mut known: HashMap<_, _> = best.iter().map(|end| (end.session.clone(), end.time_ms)).collect();
     let (mut later, mut confirmed) = (Vec::new(), 0);
-    for mut candidate in latest_first(candidates) {
+    for mut candidate in sort_latest_first(candidates) {
         let listed = candidate.time_ms;
         if listed <= cutoff || confirmed == best.len() {
             break;
         }
         if known.remove(&candidate.session) != Some(listed) {
             // If a session's clock was set back, `since` has hidden its last event.
-            let last = history.events(&candidate.session, 1)?;
+            let last = history.fetch_events(&candidate.session, 1)?;
             candidate.time_ms = last.first().and_then(|text| EventAttributes::read(text).time_ms());
         }
         confirmed += usize::from(candidate.time_ms >= listed);
@@ -127,10 +127,10 @@ fn merge_later(
     }
     best.retain(|end| known.contains_key(&end.session));
     best.append(&mut later);
-    Ok(latest_first(best))
+    Ok(sort_latest_first(best))
 }
 
-fn latest_first(mut ends: Vec<LastMatch>) -> Vec<LastMatch> {
+fn sort_latest_first(mut ends: Vec<LastMatch>) -> Vec<LastMatch> {
     ends.sort_by_key(|end| Reverse(end.time_ms));
     ends
 }

@@ -4,16 +4,16 @@
 //! `from`. With those relays, sessions that began while `tail` was disconnected are read from a second stream
 //! (`catch_up.rs`), provided that an unknown session is certain to be new. That holds with `--from all` or `--last`,
 //! after a restart of the relay, and with `--positions`, whose first run records the sessions that already exist. An
-//! event that arrives twice is printed once (`recent.rs`).
+//! event that arrives twice is printed once (`dedup.rs`).
 
 mod catch_up;
+pub(super) mod dedup;
 mod follower;
 mod history;
 mod latest;
 pub(super) mod positions;
-pub(super) mod recent;
+mod session_replay;
 pub(super) mod subscription;
-mod unlisted;
 
 use std::error::Error;
 use std::io::Write;
@@ -24,10 +24,10 @@ use super::backoff::Backoff;
 use super::error::LinkError;
 use super::feed::Feed;
 use super::link::RelayLink;
-use super::show::{OutputFormat, format_duration};
-use super::{interrupt, notice};
+use super::output::{OutputFormat, format_duration};
+use super::{interrupt, print_notice};
 use crate::commands::http::percent_encode;
-use crate::ops::config::{CommandArguments, TailFrom, TailWish};
+use crate::ops::config::{CommandArguments, TailArgs, TailFrom};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
 use follower::{FeedEnd, Follower};
@@ -45,7 +45,7 @@ type FeedResult = Result<FeedEnd, Box<dyn Error>>;
 /// Follows events until `--count` is reached or the output is closed.
 pub(super) fn run(
     link: &RelayLink,
-    args: &TailWish,
+    args: &TailArgs,
     arguments: &CommandArguments,
     format: OutputFormat,
     out: &mut dyn Write,
@@ -98,41 +98,43 @@ impl TailRun<'_, '_> {
     fn follow(&mut self) -> Result<(), Box<dyn Error>> {
         let mut backoff = Backoff::default();
         loop {
-            let left = self.follower.left();
-            let (why, retry) = match self.attempt().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
-                Ok(FeedEnd::Done) => return Ok(()),
-                Ok(FeedEnd::Ended) if !self.follows => return Ok(()),
-                Ok(FeedEnd::Ended) => ("the relay ended the stream".to_owned(), self.follower.retry()),
-                Ok(FeedEnd::Broken(why)) => (why, self.follower.retry()),
-                Err(Ok(LinkError::Refused(refusal)))
-                    if refusal.code == "limit-exceeded" && self.follower.resume_fewer() =>
-                {
-                    continue;
-                }
-                Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(self.was_connected) => {
-                    (format!("the relay refused the request: {refusal}"), refusal.retry_after)
-                }
-                Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, None),
-                Err(Ok(error)) => return Err(error.into()),
-                Err(Err(error)) => return Err(error),
-            };
+            let left = self.follower.remaining_count();
+            let (why, retry) =
+                match self.connect_and_print().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
+                    Ok(FeedEnd::Done) => return Ok(()),
+                    Ok(FeedEnd::Ended) if !self.follows => return Ok(()),
+                    Ok(FeedEnd::Ended) => ("the relay ended the stream".to_owned(), self.follower.retry_delay()),
+                    Ok(FeedEnd::Broken(why)) => (why, self.follower.retry_delay()),
+                    Err(Ok(LinkError::Refused(refusal)))
+                        if refusal.code == "limit-exceeded" && self.follower.halve_resume_positions() =>
+                    {
+                        continue;
+                    }
+                    Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(self.was_connected) => {
+                        (format!("the relay refused the request: {refusal}"), refusal.retry_after)
+                    }
+                    Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, None),
+                    Err(Ok(error)) => return Err(error.into()),
+                    Err(Err(error)) => return Err(error),
+                };
             if !self.follows {
                 return Err(format!("{why}; the output is incomplete").into());
             }
-            if self.connected.take().is_some_and(|since| since.elapsed() >= STABLE_TIME) || self.follower.left() < left
+            if self.connected.take().is_some_and(|since| since.elapsed() >= STABLE_TIME)
+                || self.follower.remaining_count() < left
             {
                 backoff.reset();
             }
             if self.lost.is_none() {
                 self.lost = Some(Instant::now());
-                notice(&format!("{}{why}; trying again", if self.was_connected { "disconnected: " } else { "" }));
+                print_notice(&format!("{}{why}; trying again", if self.was_connected { "disconnected: " } else { "" }));
             }
-            backoff.pause(retry);
+            backoff.sleep(retry);
         }
     }
 
     /// Connects, and prints events until the feed ends.
-    fn attempt(&mut self) -> FeedResult {
+    fn connect_and_print(&mut self) -> FeedResult {
         // `--raw` shows the stream that the protocol defines.
         let has_cursors = !self.is_raw && self.offers_cursors()?;
         if !has_cursors {
@@ -141,7 +143,7 @@ impl TailRun<'_, '_> {
         if let Some(count) = self.last {
             self.print_latest(count, has_cursors)?;
             self.last = None;
-            if !self.follows || self.follower.left() == 0 {
+            if !self.follows || self.follower.remaining_count() == 0 {
                 return Ok(FeedEnd::Done);
             }
         }
@@ -154,7 +156,7 @@ impl TailRun<'_, '_> {
         match (has_cursors, self.follows, self.follower.sessions().count()) {
             (true, ..) => self.follow_cursor(),
             (false, true, _) => self.follow_positions(),
-            (false, false, 0) => Ok(self.follower.read(&mut self.subscription.replay()?, &mut |_| true)?),
+            (false, false, 0) => Ok(self.follower.read(&mut self.subscription.open_replay()?, &mut |_| true)?),
             (false, false, _) => self.replay_positions(),
         }
     }
@@ -167,7 +169,7 @@ impl TailRun<'_, '_> {
         if has_cursors || self.follower.cursor().is_none() {
             return Ok(has_cursors);
         }
-        drop(if subscription.ws { subscription.socket(None) } else { subscription.stream("") }?);
+        drop(if subscription.ws { subscription.open_websocket(None) } else { subscription.open_stream("") }?);
         subscription.offers_cursors()
     }
 
@@ -176,11 +178,12 @@ impl TailRun<'_, '_> {
         let cursor = if has_cursors {
             let notes = latest.read_history(&self.subscription)?;
             if notes.is_damaged {
-                notice("gap: the relay left out events that are damaged in its history");
+                print_notice("gap: the relay left out events that are damaged in its history");
             }
             notes.cursor
         } else {
-            self.follower.skip(self.subscription.replay()?, &mut |text, attrs| latest.offer(text, attrs))?
+            self.follower
+                .skip_replay(self.subscription.open_replay()?, &mut |text, attrs| latest.add_candidate(text, attrs))?
         };
         self.follower.print_all(latest.into_events())?;
         self.follower.set_cursor(cursor, false);
@@ -191,15 +194,18 @@ impl TailRun<'_, '_> {
     /// new events, so nothing is skipped.
     fn skip_history(&mut self, has_cursors: bool) -> Result<(), LinkError> {
         let has_positions = self.follower.sessions().count() > 0;
-        if has_cursors && !has_positions && self.subscription.has_index()? {
+        if has_cursors && !has_positions && self.subscription.has_session_index()? {
             return self.skip_listed_sessions();
         }
-        let history =
-            if has_cursors { self.subscription.open_at("start", false)?.0 } else { self.subscription.replay()? };
+        let history = if has_cursors {
+            self.subscription.open_at_cursor("start", false)?.0
+        } else {
+            self.subscription.open_replay()?
+        };
         if self.relay_has_started() {
             return Ok(());
         }
-        let cursor = self.follower.skip(history, &mut |_, _| {})?;
+        let cursor = self.follower.skip_replay(history, &mut |_, _| {})?;
         // Positions from `--from` are still to be replayed.
         self.follower.set_cursor(cursor.filter(|_| !has_positions), true);
         Ok(())
@@ -208,10 +214,10 @@ impl TailRun<'_, '_> {
     /// Does the work of [`Self::skip_history`] without a replay.
     fn skip_listed_sessions(&mut self) -> Result<(), LinkError> {
         let mut history = HistoryClient::new(&self.subscription);
-        let positions = history.positions()?;
+        let positions = history.fetch_positions()?;
         if !self.relay_has_started() {
             self.follower.skip_to(&positions);
-            self.follower.set_cursor(history.into_notes().cursor, true);
+            self.follower.set_cursor(history.into_page_info().cursor, true);
         }
         Ok(())
     }
@@ -221,7 +227,7 @@ impl TailRun<'_, '_> {
             Some(cursor) => cursor.to_owned(),
             None if self.follower.sessions().count() > 0 => {
                 // The cursor is taken first, so that it covers whatever is published during the replay.
-                let (_, cursor) = self.subscription.open_at("now", false)?;
+                let (_, cursor) = self.subscription.open_at_cursor("now", false)?;
                 match self.replay_positions()? {
                     FeedEnd::Ended => self.follower.set_cursor(Some(cursor.clone()), false),
                     end => return Ok(end),
@@ -231,61 +237,62 @@ impl TailRun<'_, '_> {
             None if self.wants_everything || self.relay_has_started() => "start".to_owned(),
             None => "now".to_owned(),
         };
-        let (mut feed, opening) = self.subscription.open_at(&start, self.follows)?;
-        self.report_connection(true);
+        let (mut feed, opening) = self.subscription.open_at_cursor(&start, self.follows)?;
+        self.report_reconnect(true);
         self.lost = None;
-        Ok(self.follower.read_from(&mut feed, opening)?)
+        Ok(self.follower.read_from_cursor(&mut feed, opening)?)
     }
 
     /// Prints the retained events after the known positions, and then those of the other sessions if they are wanted.
     fn replay_positions(&mut self) -> FeedResult {
         let plan = self.plan_catch_up(self.wants_everything);
-        let mut resumed = self.follower.sessions().resumed();
+        let mut resumed = self.follower.sessions().resume_positions();
         // If its filter names one session, `live=0` replays all of that session unless `from` has a position for it.
-        if let Some(named) = self.subscription.sessions() {
+        if let Some(named) = self.subscription.filtered_sessions() {
             resumed.retain(|known| named.contains(&known.session));
         }
         let mut rest = resumed.as_slice();
         while !rest.is_empty() {
             let mut count = rest.len();
-            while count > 1 && percent_encode(&from_json(&rest[..count])?).len() > FROM_BYTES_MAX {
+            while count > 1 && percent_encode(&positions_json(&rest[..count])?).len() > FROM_BYTES_MAX {
                 count /= 2;
             }
-            let mut feed =
-                self.subscription.stream(&format!("&live=0&from={}", percent_encode(&from_json(&rest[..count])?)))?;
+            let mut feed = self
+                .subscription
+                .open_stream(&format!("&live=0&from={}", percent_encode(&positions_json(&rest[..count])?)))?;
             match self.follower.read(&mut feed, &mut |_| true)? {
                 FeedEnd::Ended => rest = &rest[count..],
                 end => return Ok(end),
             }
         }
         let Some(mut plan) = plan else { return Ok(FeedEnd::Ended) };
-        Ok(self.follower.read(&mut self.subscription.replay()?, &mut |event| plan.was_missed(event))?)
+        Ok(self.follower.read(&mut self.subscription.open_replay()?, &mut |event| plan.was_missed(event))?)
     }
 
     /// Follows a relay without cursors. Opens the live feed, catches up on the sessions that it does not resume, and
     /// then reads it.
     fn follow_positions(&mut self) -> FeedResult {
         let is_first = self.follower.sessions().count() == 0;
-        let resumed = self.follower.sessions().resumed();
+        let resumed = self.follower.sessions().resume_positions();
         let from = match (resumed.is_empty(), is_first && self.wants_everything) {
             (true, true) => Some("\"all\"".to_owned()),
             (true, false) => None,
-            (false, _) => Some(from_json(&resumed)?),
+            (false, _) => Some(positions_json(&resumed)?),
         };
         let parameter =
             from.as_ref().map(|from| format!("&from={}", percent_encode(from.trim_matches('"')))).unwrap_or_default();
         // A WebSocket has no limit on the size of `from`.
         let mut feed: Feed = if self.subscription.ws || parameter.len() > FROM_BYTES_MAX {
-            self.subscription.socket(from.as_deref().map(|from| ("from", from)))?
+            self.subscription.open_websocket(from.as_deref().map(|from| ("from", from)))?
         } else {
-            self.subscription.stream(&parameter)?
+            self.subscription.open_stream(&parameter)?
         };
         let is_behind = if self.wants_everything { !is_first } else { self.relay_has_started() };
         let missed = self
             .plan_catch_up(is_behind)
-            .map(|plan| self.subscription.replay().map(|feed| (feed, plan)))
+            .map(|plan| self.subscription.open_replay().map(|feed| (feed, plan)))
             .transpose()?;
-        self.report_connection(self.wants_everything || is_behind);
+        self.report_reconnect(self.wants_everything || is_behind);
         if let Some((mut missed, mut plan)) = missed {
             match self.follower.read(&mut missed, &mut |event| plan.was_missed(event))? {
                 FeedEnd::Ended => {}
@@ -298,9 +305,9 @@ impl TailRun<'_, '_> {
 
     fn plan_catch_up(&self, includes_new_sessions: bool) -> Option<CatchUp> {
         let sessions = self.follower.sessions();
-        let count = sessions.count() - sessions.resumed().len();
+        let count = sessions.count() - sessions.resume_positions().len();
         if count > 0 {
-            notice(&format!(
+            print_notice(&format!(
                 "cannot resume {count} of the sessions, so tail is rereading all retained events; older events may be \
                  missing"
             ));
@@ -309,10 +316,10 @@ impl TailRun<'_, '_> {
     }
 
     /// Reports the end of an outage. `is_whole` says whether sessions that began during it are read from their start.
-    fn report_connection(&mut self, is_whole: bool) {
+    fn report_reconnect(&mut self, is_whole: bool) {
         if let Some(lost) = self.lost {
             let after = format_duration(lost.elapsed().as_secs_f64() * 1000.0);
-            notice(&match (self.was_connected, is_whole) {
+            print_notice(&match (self.was_connected, is_whole) {
                 (false, _) => format!("connected after {after}"),
                 (true, true) => format!("reconnected after {after}"),
                 (true, false) => format!(
@@ -333,6 +340,6 @@ impl TailRun<'_, '_> {
     }
 }
 
-fn from_json(positions: &[SavedPosition]) -> Result<String, Box<dyn Error>> {
+fn positions_json(positions: &[SavedPosition]) -> Result<String, Box<dyn Error>> {
     Ok(simd_json::to_string(positions)?)
 }

@@ -74,7 +74,7 @@ pub(super) struct FollowedSessions {
 impl FollowedSessions {
     /// Loads the positions from `file`. A missing or empty file means that this is the first run.
     pub(super) fn load(file: Option<PathBuf>, filter: &str) -> io::Result<Self> {
-        let saved = file.as_deref().map(load).transpose()?.flatten();
+        let saved = file.as_deref().map(load_positions).transpose()?.flatten();
         let filter = filter.to_owned();
         let mut this = Self { file, filter, is_restored: saved.is_some(), is_changed: true, ..Self::default() };
         saved.iter().flatten().for_each(|saved| this.advance(&saved.session, saved.position()));
@@ -85,10 +85,11 @@ impl FollowedSessions {
     }
 
     fn load_cursor(&self) -> Option<String> {
-        let file = File::open(beside(self.file.as_ref()?, ".cursor")).ok()?;
+        let file = File::open(path_with_suffix(self.file.as_ref()?, ".cursor")).ok()?;
         let saved: SavedCursor =
             simd_json::from_slice(&mut text::read(file, FILE_BYTES_MAX).ok()?.into_bytes()).ok()?;
-        (saved.valid_for == self.fingerprint(&simd_json::to_string(&self.all()).ok()?)).then_some(saved.cursor)
+        (saved.valid_for == self.fingerprint(&simd_json::to_string(&self.all_positions()).ok()?))
+            .then_some(saved.cursor)
     }
 
     fn fingerprint(&self, positions: &str) -> String {
@@ -114,12 +115,12 @@ impl FollowedSessions {
             return;
         }
         if self.positions.len() >= SESSIONS_MAX {
-            self.forget_half();
+            self.evict_older_half();
         }
         self.positions.insert(session.to_owned(), (position, self.seen));
     }
 
-    fn forget_half(&mut self) {
+    fn evict_older_half(&mut self) {
         let mut seen: Vec<u64> = self.positions.values().map(|(_, seen)| *seen).collect();
         let middle = seen.len() / 2;
         let (_, median, _) = seen.select_nth_unstable(middle);
@@ -131,12 +132,12 @@ impl FollowedSessions {
     }
 
     /// Returns the session's highest position.
-    pub(super) fn of(&self, session: &str) -> Option<EventPosition> {
+    pub(super) fn position(&self, session: &str) -> Option<EventPosition> {
         self.positions.get(&*session_key(session)).map(|(position, _)| *position)
     }
 
     /// Returns every position, the least recently active session first.
-    pub(super) fn all(&self) -> Vec<SavedPosition> {
+    pub(super) fn all_positions(&self) -> Vec<SavedPosition> {
         let mut all: Vec<_> = self.positions.iter().collect();
         all.sort_unstable_by_key(|(_, (_, seen))| *seen);
         all.into_iter()
@@ -149,15 +150,15 @@ impl FollowedSessions {
     }
 
     /// Returns the positions to send in `from`: those of the most recently active sessions whose names can be sent.
-    pub(super) fn resumed(&self) -> Vec<SavedPosition> {
-        let mut all = self.all();
+    pub(super) fn resume_positions(&self) -> Vec<SavedPosition> {
+        let mut all = self.all_positions();
         all.retain(|known| !known.session.is_empty() && !known.session.starts_with(SUBSTITUTE));
         all.split_off(all.len().saturating_sub(self.resumed_max.unwrap_or(usize::MAX)))
     }
 
     /// Halves the number of positions sent in `from`. Returns false if none was being sent.
-    pub(super) fn resume_fewer(&mut self) -> bool {
-        let count = self.resumed().len();
+    pub(super) fn halve_resume_positions(&mut self) -> bool {
+        let count = self.resume_positions().len();
         self.resumed_max = Some(count / 2);
         count > 0
     }
@@ -166,34 +167,34 @@ impl FollowedSessions {
     pub(super) fn save(&mut self, cursor: Option<&str>) -> io::Result<()> {
         let has_moved = cursor.is_some() && cursor != self.saved_cursor.as_deref();
         let Some(file) = self.file.as_ref().filter(|_| self.is_changed || has_moved) else { return Ok(()) };
-        let json = simd_json::to_string(&self.all()).map_err(io::Error::other)?;
+        let json = simd_json::to_string(&self.all_positions()).map_err(io::Error::other)?;
         if let Some(cursor) = cursor {
             let saved = SavedCursor { cursor: cursor.to_owned(), valid_for: self.fingerprint(&json) };
-            replace(&beside(file, ".cursor"), simd_json::to_string(&saved).map_err(io::Error::other)?)?;
+            replace_file(&path_with_suffix(file, ".cursor"), simd_json::to_string(&saved).map_err(io::Error::other)?)?;
         }
         if self.is_changed {
-            replace(file, json)?;
+            replace_file(file, json)?;
         }
         (self.is_changed, self.saved_cursor) = (false, cursor.map(str::to_owned));
         Ok(())
     }
 }
 
-fn beside(file: &Path, suffix: &str) -> PathBuf {
+fn path_with_suffix(file: &Path, suffix: &str) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(suffix);
     name.into()
 }
 
-fn replace(file: &Path, json: String) -> io::Result<()> {
-    let next = beside(file, ".next");
+fn replace_file(file: &Path, json: String) -> io::Result<()> {
+    let next = path_with_suffix(file, ".next");
     fs::write(&next, json + "\n").and_then(|()| fs::rename(&next, file)).map_err(|error| {
         let file = file.display();
         io::Error::other(format!("cannot save progress to {file}: {error}; its directory must be writable"))
     })
 }
 
-fn load(file: &Path) -> io::Result<Option<Vec<SavedPosition>>> {
+fn load_positions(file: &Path) -> io::Result<Option<Vec<SavedPosition>>> {
     let failed = |reason: &str| io::Error::other(format!("cannot read positions from {}: {reason}", file.display()));
     match File::open(file).and_then(|file| text::read(file, FILE_BYTES_MAX)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -217,8 +218,8 @@ mod tests {
             sessions.advance("always", EventPosition { epoch: 1, seq: 7 - seq.min(7) });
         }
         assert!(sessions.count() <= SESSIONS_MAX);
-        assert_eq!(sessions.of("always"), Some(EventPosition { epoch: 1, seq: 7 }));
-        assert_eq!(sessions.of("s0"), None);
-        assert!(sessions.of(&format!("s{SESSIONS_MAX}")).is_some());
+        assert_eq!(sessions.position("always"), Some(EventPosition { epoch: 1, seq: 7 }));
+        assert_eq!(sessions.position("s0"), None);
+        assert!(sessions.position(&format!("s{SESSIONS_MAX}")).is_some());
     }
 }

@@ -2,13 +2,13 @@
 
 use std::error::Error;
 
-use crate::commands::client::compose;
-use crate::commands::client::error::{LinkError, RelayRefusal};
+use crate::commands::client::error::{LinkError, RelayRejection};
+use crate::commands::client::event_builder;
 use crate::commands::client::feed::Feed;
-use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
+use crate::commands::client::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
 use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::commands::http::percent_encode;
-use crate::ops::config::TailWish;
+use crate::ops::config::TailArgs;
 use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 
 /// Maximum bytes of positions to send in a URL. Proxies accept about 8 KiB of headers.
@@ -24,18 +24,18 @@ pub(in crate::commands::client) struct TailSubscription<'a> {
 }
 
 impl<'a> TailSubscription<'a> {
-    pub(in crate::commands::client) fn new(link: &'a RelayLink, args: &'a TailWish) -> Result<Self, Box<dyn Error>> {
-        Ok(Self { link, filter: filter(args)?, capture: args.capture.as_deref(), ws: args.ws })
+    pub(in crate::commands::client) fn new(link: &'a RelayLink, args: &'a TailArgs) -> Result<Self, Box<dyn Error>> {
+        Ok(Self { link, filter: build_filter(args)?, capture: args.capture.as_deref(), ws: args.ws })
     }
 
     /// Returns the filter and the ceiling as a query string.
-    pub(in crate::commands::client) fn query(&self) -> String {
+    pub(in crate::commands::client) fn query_string(&self) -> String {
         let capture = self.capture.map(|level| format!("&capture={level}")).unwrap_or_default();
         format!("filter={}{capture}", percent_encode(&self.filter))
     }
 
     /// Returns the sessions that the filter names, or `None` if it allows any.
-    pub(super) fn sessions(&self) -> Option<Vec<String>> {
+    pub(super) fn filtered_sessions(&self) -> Option<Vec<String>> {
         let named = value_at(&self.filter, 0)?.member("session")?;
         let names = if named.kind == Kind::Array { named.elements().collect() } else { vec![named] };
         names.into_iter().map(|name| Some(name.string()?.into_owned())).collect()
@@ -43,16 +43,16 @@ impl<'a> TailSubscription<'a> {
 
     /// Returns whether the relay advertises cursors, which come with `/history`.
     pub(in crate::commands::client) fn offers_cursors(&self) -> Result<bool, LinkError> {
-        self.advertises(["cursor", "version"], "1")
+        self.advertises_capability(["cursor", "version"], "1")
     }
 
     /// Returns whether the relay can list its sessions without reading their events.
-    pub(super) fn has_index(&self) -> Result<bool, LinkError> {
-        self.advertises(["history", "indexed"], "true")
+    pub(super) fn has_session_index(&self) -> Result<bool, LinkError> {
+        self.advertises_capability(["history", "indexed"], "true")
     }
 
     /// Returns whether a member of an experimental capability has the JSON text `value`.
-    fn advertises(&self, [capability, member]: [&str; 2], value: &str) -> Result<bool, LinkError> {
+    fn advertises_capability(&self, [capability, member]: [&str; 2], value: &str) -> Result<bool, LinkError> {
         let document = match self.link.get("/.well-known/aep") {
             // A proxy may forward the event endpoints but not this one.
             Err(LinkError::Refused(refusal)) if !refusal.is_temporary() && refusal.status != 401 => return Ok(false),
@@ -65,47 +65,48 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Opens an event stream. `parameters` is appended to its query.
-    pub(super) fn stream(&self, parameters: &str) -> Result<Feed, LinkError> {
-        let mut feed =
-            Feed::Stream(self.link.stream(&format!("/stream?{}{parameters}", self.query()), FEED_READ_TIMEOUT)?);
+    pub(super) fn open_stream(&self, parameters: &str) -> Result<Feed, LinkError> {
+        let mut feed = Feed::Stream(
+            self.link.open_stream(&format!("/stream?{}{parameters}", self.query_string()), FEED_READ_TIMEOUT)?,
+        );
         // The first message confirms the subscription.
-        feed.wait()?;
+        feed.wait_for_input()?;
         Ok(feed)
     }
 
     /// Opens a stream of all retained events that match. It ends after the last one.
-    pub(super) fn replay(&self) -> Result<Feed, LinkError> {
-        self.stream("&live=0&from=all")
+    pub(super) fn open_replay(&self) -> Result<Feed, LinkError> {
+        self.open_stream("&live=0&from=all")
     }
 
     /// Subscribes over a WebSocket. `start` is the member that says where to start, with its JSON.
-    pub(super) fn socket(&self, start: Option<(&str, &str)>) -> Result<Feed, LinkError> {
-        let mut socket = self.link.socket()?;
+    pub(super) fn open_websocket(&self, start: Option<(&str, &str)>) -> Result<Feed, LinkError> {
+        let mut socket = self.link.open_websocket()?;
         let capture = self.capture.map(|level| format!("\"{level}\""));
         let mut members = vec![("filter", self.filter.as_str())];
         members.extend(capture.as_deref().map(|level| ("capture", level)));
         members.extend(start);
         socket.subscribe(&members)?;
-        Ok(Feed::of_socket(socket))
+        Ok(Feed::from_socket(socket))
     }
 
     /// Opens a feed at `now`, `start` or a cursor, and returns it with the cursor at which it opened.
-    pub(in crate::commands::client) fn open_at(
+    pub(in crate::commands::client) fn open_at_cursor(
         &self,
         cursor: &str,
         is_live: bool,
     ) -> Result<(Feed, String), LinkError> {
         let mut feed = if self.ws && is_live {
-            self.socket(Some(("cursor", &String::from_utf8_lossy(&quoted(cursor)))))?
+            self.open_websocket(Some(("cursor", &String::from_utf8_lossy(&quoted(cursor)))))?
         } else {
-            self.stream(&format!("&cursor={}{}", percent_encode(cursor), if is_live { "" } else { "&live=0" }))?
+            self.open_stream(&format!("&cursor={}{}", percent_encode(cursor), if is_live { "" } else { "&live=0" }))?
         };
         let opening = loop {
             match feed.next() {
                 // In a stream with cursors, a temporary refusal has status 200.
                 Some((received, ServerMessage::Ending(reason))) => {
-                    let (code, retry_after) = (reason.to_owned(), retry_delay(received));
-                    return Err(LinkError::Refused(RelayRefusal {
+                    let (code, retry_after) = (reason.to_owned(), parse_retry_delay(received));
+                    return Err(LinkError::Refused(RelayRejection {
                         status: 503,
                         code,
                         retry_after,
@@ -113,7 +114,7 @@ impl<'a> TailSubscription<'a> {
                     }));
                 }
                 Some((received, parsed)) => {
-                    if let Some(mark) = CursorMark::read(received, &parsed) {
+                    if let Some(mark) = ReceivedCursor::from_message(received, &parsed) {
                         break mark.cursor.into_owned();
                     }
                     if matches!(parsed, ServerMessage::Event(_)) {
@@ -121,7 +122,7 @@ impl<'a> TailSubscription<'a> {
                     }
                 }
                 None => {
-                    if !feed.wait()? {
+                    if !feed.wait_for_input()? {
                         return Err(LinkError::Failed("the relay ended the stream".to_owned()));
                     }
                 }
@@ -132,7 +133,7 @@ impl<'a> TailSubscription<'a> {
 }
 
 /// Combines the flags into one filter.
-fn filter(args: &TailWish) -> Result<String, Box<dyn Error>> {
+fn build_filter(args: &TailArgs) -> Result<String, Box<dyn Error>> {
     let mut filter = ObjectWriter::default();
     for (name, values) in &args.having {
         filter.raw(name, &array(values.iter().map(|value| quoted(value))));
@@ -141,7 +142,7 @@ fn filter(args: &TailWish) -> Result<String, Box<dyn Error>> {
         filter.raw("severity", format!("{{\"gte\":\"{level}\"}}").as_bytes());
     }
     if let Some(text) = &args.filter {
-        let more = compose::object_argument("--filter", text)?;
+        let more = event_builder::parse_object_argument("--filter", text)?;
         let mut flags = args.having.iter().map(|(name, _)| *name).chain(args.severity.as_ref().map(|_| "severity"));
         if let Some(name) = flags.find(|name| more.member(name).is_some()) {
             return Err(format!("--{name} conflicts with the {name} key in --filter; use only one of them").into());

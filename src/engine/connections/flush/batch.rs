@@ -7,10 +7,10 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::RawFd;
 
-use super::keep_unsent;
+use super::store_unsent;
 use crate::engine::connection::Connection;
 use crate::engine::connection::close_state::ClosePhase;
-use crate::engine::connection::membership::OnList;
+use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::ConnId;
@@ -57,22 +57,22 @@ impl SendBatch {
     /// Adds a connection's queue to the batch. Returns false if the caller must write it instead.
     pub(super) fn stage(&mut self, of: &mut ConnectionMut<'_>) -> bool {
         let (conn, blocks) = (&mut *of.conn, of.resources.output.blocks());
-        if !conn.membership.leave(OnList::Flush) {
+        if !conn.membership.leave(WorkList::Flush) {
             // A stale entry. Its connection may be in the batch already.
             return true;
         }
         let len = conn.queue.bytes();
         let is_ready =
-            conn.flags.writable && conn.close_state.phase() != ClosePhase::Over && conn.queue.encrypted() == 0;
+            conn.flags.writable && conn.close_state.phase() != ClosePhase::Over && conn.queue.encoded_bytes() == 0;
         if !is_ready || !(1..=PLAINTEXT_BYTES_MAX).contains(&len) {
             return false;
         }
         let (start, free) = (self.staged_bytes, &mut self.staged[self.staged_bytes..]);
         if let Some(tls) = conn.socket.tls_mut() {
-            match tls.encrypt(conn.queue.contiguous(blocks, len, &mut self.joined), free) {
+            match tls.encrypt(conn.queue.contiguous_prefix(blocks, len, &mut self.joined), free) {
                 Ok(encrypted) => self.staged_bytes += encrypted,
                 Err(error) => {
-                    of.fail_write(&error);
+                    of.on_write_error(&error);
                     return true;
                 }
             }
@@ -80,7 +80,7 @@ impl SendBatch {
             if len > JOINED_BYTES_MAX {
                 return false;
             }
-            free[..len].copy_from_slice(conn.queue.contiguous(blocks, len, &mut self.joined));
+            free[..len].copy_from_slice(conn.queue.contiguous_prefix(blocks, len, &mut self.joined));
             self.staged_bytes += len;
         }
         let staged = (self.staged_bytes > start).then_some(start..self.staged_bytes);
@@ -118,8 +118,8 @@ impl SendBatch {
             let Some(mut conn) = connections.find(send.id, resources) else { continue };
             let staged = &self.staged[send.staged.unwrap_or_default()];
             match usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result)) {
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => conn.fail_write(&error),
-                taken => settle(&mut conn, staged, taken.unwrap_or(0)),
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => conn.on_write_error(&error),
+                taken => complete_send(&mut conn, staged, taken.unwrap_or(0)),
             }
         }
         self.staged_bytes = 0;
@@ -127,20 +127,20 @@ impl SendBatch {
 }
 
 /// Accounts for a send of which the socket took `taken` bytes.
-fn settle(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
+fn complete_send(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
     let (conn, resources) = (&mut *of.conn, &mut *of.resources);
     let backlog_before = conn.queue.backlog_bytes();
     if conn.compression.is_some() {
-        keep_unsent(conn, &staged[taken..]);
+        store_unsent(conn, &staged[taken..]);
     } else {
         let done = if conn.socket.tls().is_some() { conn.queue.bytes() } else { taken };
         conn.queue.advance(resources.output.blocks(), done);
         if let Some(tls) = conn.socket.tls_mut().filter(|_| taken < staged.len()) {
-            tls.keep(&staged[taken..]);
-            conn.queue.set_encrypted(staged.len() - taken);
+            tls.store_unsent(&staged[taken..]);
+            conn.queue.set_encoded_bytes(staged.len() - taken);
         }
         conn.flags.writable = conn.queue.is_empty();
     }
-    resources.count_backlog(conn, backlog_before);
+    resources.update_backlog_totals(conn, backlog_before);
     of.after_single_write(taken);
 }

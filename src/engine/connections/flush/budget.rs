@@ -17,9 +17,9 @@ impl FlushBudget {
 
     /// Lets `write` spend one audience's share. `later` counts the waiting consumers of each audience after it.
     #[inline]
-    pub(super) fn share<R>(&mut self, later: &[usize], write: impl FnOnce(&mut Self) -> R) -> R {
+    pub(super) fn with_audience_share<R>(&mut self, later: &[usize], write: impl FnOnce(&mut Self) -> R) -> R {
         let rivals = later.iter().filter(|waiting| **waiting > 0).count();
-        let reserve = if rivals == 0 { Self { calls: 0, bytes: 0 } } else { self.reserve(later, rivals) };
+        let reserve = if rivals == 0 { Self { calls: 0, bytes: 0 } } else { self.later_audience_shares(later, rivals) };
         self.calls -= reserve.calls;
         self.bytes -= reserve.bytes;
         let result = write(self);
@@ -29,7 +29,7 @@ impl FlushBudget {
     }
 
     /// Returns the shares of the `later` audiences, of which `rivals` have waiting consumers.
-    fn reserve(&self, later: &[usize], rivals: usize) -> Self {
+    fn later_audience_shares(&self, later: &[usize], rivals: usize) -> Self {
         let calls_each = self.calls / (rivals + 1);
         let bytes_each = self.bytes / (rivals + 1);
         Self { calls: later.iter().map(|waiting| calls_each.min(*waiting)).sum(), bytes: bytes_each * rivals }
@@ -41,11 +41,11 @@ mod tests {
     use super::*;
 
     /// Returns how many consumers of each audience one flush writes, if each write has `bytes` bytes.
-    fn written(waiting: [usize; 3], bytes: usize) -> [usize; 3] {
+    fn writes_per_audience(waiting: [usize; 3], bytes: usize) -> [usize; 3] {
         let mut budget = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
         let mut written = [0; 3];
         for index in 0..3 {
-            budget.share(&waiting[index + 1..], |budget| {
+            budget.with_audience_share(&waiting[index + 1..], |budget| {
                 while written[index] < waiting[index] && budget.has_budget() {
                     budget.calls -= 1;
                     budget.bytes = budget.bytes.saturating_sub(bytes);
@@ -57,18 +57,18 @@ mod tests {
     }
 
     #[test]
-    fn an_audience_gets_the_calls_that_the_others_do_not_need() {
-        assert_eq!(written([10_000, 0, 0], 500), [256, 0, 0]);
-        assert_eq!(written([0, 0, 10_000], 500), [0, 0, 256]);
-        assert_eq!(written([1, 20, 10_000], 500), [1, 20, 235]);
-        assert_eq!(written([10_000, 20, 1], 500), [235, 20, 1]);
+    fn an_audience_gets_the_write_calls_that_the_others_do_not_need() {
+        assert_eq!(writes_per_audience([10_000, 0, 0], 500), [256, 0, 0]);
+        assert_eq!(writes_per_audience([0, 0, 10_000], 500), [0, 0, 256]);
+        assert_eq!(writes_per_audience([1, 20, 10_000], 500), [1, 20, 235]);
+        assert_eq!(writes_per_audience([10_000, 20, 1], 500), [235, 20, 1]);
     }
 
     #[test]
-    fn busy_audiences_share_the_calls_and_the_bytes_equally() {
-        assert_eq!(written([10_000, 0, 300], 500), [128, 0, 128]);
-        assert_eq!(written([10_000; 3], 500), [86, 85, 85]);
-        assert_eq!(written([10_000, 0, 300], 1 << 20), [4, 0, 4]);
-        assert_eq!(written([10_000; 3], 2 * BYTES_MAX), [1, 1, 1]);
+    fn busy_audiences_share_write_calls_and_bytes_equally() {
+        assert_eq!(writes_per_audience([10_000, 0, 300], 500), [128, 0, 128]);
+        assert_eq!(writes_per_audience([10_000; 3], 500), [86, 85, 85]);
+        assert_eq!(writes_per_audience([10_000, 0, 300], 1 << 20), [4, 0, 4]);
+        assert_eq!(writes_per_audience([10_000; 3], 2 * BYTES_MAX), [1, 1, 1]);
     }
 }

@@ -6,10 +6,10 @@
 use std::io;
 
 use super::batch::SendBatch;
-use super::{FlushBudget, keep_unsent};
+use super::{FlushBudget, store_unsent};
 use crate::engine::compression::EncodeJob;
 use crate::engine::connection::close_state::ClosePhase;
-use crate::engine::connection::membership::OnList;
+use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::ConnectionMut;
 use crate::engine::connections::output::CompressedOutput;
@@ -23,14 +23,14 @@ impl FlushBudget {
     /// Writes the start of a compressed connection's queue, through `batch` if there is one.
     #[inline(never)]
     pub(super) fn write_compressed(&mut self, of: &mut ConnectionMut<'_>, batch: Option<&mut SendBatch>) {
-        let is_stale = !of.conn.membership.leave(OnList::Flush) && batch.is_some();
+        let is_stale = !of.conn.membership.leave(WorkList::Flush) && batch.is_some();
         if is_stale || of.conn.close_state.phase() == ClosePhase::Over {
             return;
         }
-        if of.conn.queue.encrypted() == 0 && of.conn.compression.as_ref().is_none_or(|state| state.is_finished()) {
+        if of.conn.queue.encoded_bytes() == 0 && of.conn.compression.as_ref().is_none_or(|state| state.is_finished()) {
             leave_shared_stream(of.resources, of.conn);
             of.conn.compression = None;
-            return self.write(of);
+            return self.write_connection(of);
         }
         if of.conn.queue.is_empty() || !of.conn.flags.writable {
             return of.after_write(0);
@@ -38,10 +38,10 @@ impl FlushBudget {
         let (conn, resources) = (&mut *of.conn, &mut *of.resources);
         let backlog_before = conn.queue.backlog_bytes();
         self.calls = self.calls.saturating_sub(1);
-        let result = if conn.queue.encrypted() > 0 {
+        let result = if conn.queue.encoded_bytes() > 0 {
             write_unsent(conn)
         } else {
-            let work = encode(conn, resources);
+            let work = compress_queue_front(conn, resources);
             let encoded = &resources.compression.encoded;
             self.bytes = self.bytes.saturating_sub(work * COMPRESSION_COST + encoded.len());
             if encoded.is_empty() {
@@ -49,21 +49,21 @@ impl FlushBudget {
                 return if work > 0 { of.after_write(0) } else { of.lists.wait_for_compressor(of.id, conn) };
             }
             match batch.map(|batch| batch.stage_encoded(of.id, conn, encoded)) {
-                Some(Ok(())) => return resources.count_backlog(conn, backlog_before),
+                Some(Ok(())) => return resources.update_backlog_totals(conn, backlog_before),
                 Some(Err(error)) => Err(error),
                 None => write_encoded(conn, &mut resources.compression),
             }
         };
-        resources.count_backlog(conn, backlog_before);
+        resources.update_backlog_totals(conn, backlog_before);
         match result {
             Ok(taken) => of.after_single_write(taken),
-            Err(error) => of.fail_write(&error),
+            Err(error) => of.on_write_error(&error),
         }
     }
 }
 
 /// Moves the start of the queue into the core's buffer. Returns the work that was spent on a shared stream.
-fn encode(conn: &mut Connection, resources: &mut CoreResources) -> usize {
+fn compress_queue_front(conn: &mut Connection, resources: &mut CoreResources) -> usize {
     let CompressedOutput { compressors, encoded, .. } = &mut resources.compression;
     encoded.clear();
     let Some(state) = &mut conn.compression else { return 0 };
@@ -79,7 +79,7 @@ fn encode(conn: &mut Connection, resources: &mut CoreResources) -> usize {
     resources.feature_metrics.compression_input_bytes.add(used as u64);
     resources.feature_metrics.compression_output_bytes.add(encoded.len() as u64);
     if work > 0 {
-        resources.feature_metrics.compressors.set(compressors.in_use() as u64);
+        resources.feature_metrics.compressors.set(compressors.active_count() as u64);
     }
     work
 }
@@ -95,7 +95,7 @@ fn write_encoded(conn: &mut Connection, output: &mut CompressedOutput) -> io::Re
         None => &output.encoded[..],
     };
     let taken = conn.socket.write(bytes)?;
-    keep_unsent(conn, &bytes[taken..]);
+    store_unsent(conn, &bytes[taken..]);
     Ok(taken)
 }
 
@@ -109,8 +109,8 @@ fn write_unsent(conn: &mut Connection) -> io::Result<usize> {
         }
         None => conn.socket.write_unsent()?,
     };
-    let left = conn.queue.encrypted() - taken;
-    conn.queue.set_encrypted(left);
+    let left = conn.queue.encoded_bytes() - taken;
+    conn.queue.set_encoded_bytes(left);
     conn.flags.writable = left == 0;
     Ok(taken)
 }

@@ -32,18 +32,18 @@ impl TlsWriter {
         let unsent = socket.unsent_bytes();
         if unsent > 0 {
             let taken = socket.write_unsent()?;
-            queue.set_encrypted(unsent - taken);
+            queue.set_encoded_bytes(unsent - taken);
             return Ok((taken, unsent));
         }
         self.ciphertext.resize(PLAINTEXT_BYTES_MAX + OVERHEAD_BYTES_MAX, 0);
-        let plaintext = queue.contiguous(blocks, bytes_max.min(PLAINTEXT_BYTES_MAX), &mut self.plaintext);
+        let plaintext = queue.contiguous_prefix(blocks, bytes_max.min(PLAINTEXT_BYTES_MAX), &mut self.plaintext);
         let len = socket.tls_mut().ok_or(io::ErrorKind::NotConnected)?.encrypt(plaintext, &mut self.ciphertext)?;
         let encrypted = plaintext.len();
         let taken = socket.write(&self.ciphertext[..len])?;
         queue.advance(blocks, encrypted);
         if let Some(tls) = socket.tls_mut().filter(|_| taken < len) {
-            tls.keep(&self.ciphertext[taken..len]);
-            queue.set_encrypted(len - taken);
+            tls.store_unsent(&self.ciphertext[taken..len]);
+            queue.set_encoded_bytes(len - taken);
         }
         Ok((taken, len))
     }

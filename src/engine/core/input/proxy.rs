@@ -4,8 +4,8 @@
 
 use std::io::ErrorKind;
 
-use super::on_end;
-use crate::engine::core::host::ServiceHost;
+use super::on_eof;
+use crate::engine::core::service_host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::Received;
 use crate::engine::socket::proxy::{HEADER_BYTES_MAX, ProxyHeader};
@@ -14,31 +14,31 @@ use crate::engine::socket::proxy::{HEADER_BYTES_MAX, ProxyHeader};
 #[cold]
 pub(super) fn read_header<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
     let (buffer, now) = (buffer.get_mut(..HEADER_BYTES_MAX)?, host.now());
-    let mut conn = host.find(id)?;
+    let mut conn = host.find_connection(id)?;
     let (header, has_ended) = match conn.socket.peek(buffer) {
         Ok(bytes) => (ProxyHeader::parse(&buffer[..bytes]), bytes == 0 || conn.flags.peer_ended),
         Err(error) => (ProxyHeader::Partial, error.kind() != ErrorKind::WouldBlock),
     };
     match header {
-        ProxyHeader::Partial if has_ended => on_end(host, id),
+        ProxyHeader::Partial if has_ended => on_eof(host, id),
         ProxyHeader::Partial => {
             conn.flags.readable = false;
             return Some(0);
         }
         ProxyHeader::Invalid => {
             let peer = conn.socket.peer();
-            conn.end(Ending::ProtocolError);
+            conn.close_immediately(Ending::ProtocolError);
             host.context().resources.process.proxy.warn("it is malformed or longer than 16 KiB", peer, now);
         }
         ProxyHeader::Complete { bytes, client } => {
             if bytes > 0 && conn.socket.read(&mut buffer[..bytes]).ok() != Some(Received::Bytes(bytes)) {
-                conn.end(Ending::SocketError);
+                conn.close_immediately(Ending::SocketError);
                 return None;
             }
             conn.socket.set_proxied_client(client);
             // Restarting the record gives the log and the admin API the client's address.
             let context = host.context_mut();
-            context.resources.log.begin(id, &context.connections.get(id)?.socket, now);
+            context.resources.log.start_record(id, &context.connections.get(id)?.socket, now);
             return Some(bytes);
         }
     }

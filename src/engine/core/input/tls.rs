@@ -5,10 +5,10 @@
 
 use tracing::debug;
 
-use super::{note_received, on_bytes, on_end, receive};
-use crate::engine::connection::upload::CONNECTION_BYTES_MAX;
-use crate::engine::core::host::ServiceHost;
-use crate::engine::service::{ConnId, Ending, HttpFault, Service};
+use super::{on_bytes, on_eof, read_from_socket, record_upload_progress};
+use crate::engine::connection::upload_timer::CONNECTION_BYTES_MAX;
+use crate::engine::core::service_host::ServiceHost;
+use crate::engine::service::{ConnId, Ending, HttpError, Service};
 use crate::engine::socket::tls::RECORD_BYTES_MAX;
 
 /// The smallest read. A record is useless until it is complete, however little of the receive budget is left.
@@ -31,35 +31,35 @@ impl TlsReader {
     ) -> Option<usize> {
         let tls = host.context().connections.get(id)?.socket.tls()?;
         if tls.has_peer_closed() {
-            on_end(host, id);
+            on_eof(host, id);
             return None;
         }
-        let (held, was_handshaking) = (tls.partial().len(), tls.is_handshaking());
+        let (held, was_handshaking) = (tls.partial_input().len(), tls.is_handshaking());
         if self.ciphertext.is_empty() {
             self.ciphertext = vec![0; RECORD_BYTES_MAX + CONNECTION_BYTES_MAX];
         }
-        self.ciphertext[..held].copy_from_slice(tls.partial());
+        self.ciphertext[..held].copy_from_slice(tls.partial_input());
         let room = room.clamp(READ_BYTES_MIN, CONNECTION_BYTES_MAX);
-        let read = receive(host, id, &mut self.ciphertext[held..held + room])?;
+        let read = read_from_socket(host, id, &mut self.ciphertext[held..held + room])?;
         if read == 0 {
             return Some(0);
         }
         let input = &mut self.ciphertext[..held + read];
-        let mut conn = host.find(id)?;
+        let mut conn = host.find_connection(id)?;
         let tls = conn.socket.tls_mut()?;
         if tls.is_plain_http(input) {
             conn.socket.abandon_tls();
             host.context().resources.metrics.tls_handshake_failures.increment();
-            host.explain_proxy_header(id, input);
-            host.refuse(id, HttpFault::Malformed("this port requires TLS; use https:// or wss://"));
+            host.log_unexpected_proxy_header(id, input);
+            host.reject_request(id, HttpError::Malformed("this port requires TLS; use https:// or wss://"));
             return Some(read);
         }
         self.plaintext.clear();
         if let Err(error) = tls.decrypt(input, &mut self.plaintext) {
             debug!(peer = conn.socket.peer().map(display), %error, "closing a connection after a TLS error");
-            conn.end(Ending::ProtocolError);
+            conn.close_immediately(Ending::ProtocolError);
             if was_handshaking {
-                host.explain_proxy_header(id, input);
+                host.log_unexpected_proxy_header(id, input);
             }
             host.context().resources.metrics.tls_handshake_failures.add(u64::from(was_handshaking));
             return None;
@@ -69,14 +69,14 @@ impl TlsReader {
             // The next read reports the end. No readiness event will announce it.
             conn.flags.readable = true;
         }
-        conn.count_ciphertext();
+        conn.schedule_pending_ciphertext();
         if is_established {
             on_established(host, id, is_resumed);
         }
         if !self.plaintext.is_empty() {
             on_bytes(host, id, &mut self.plaintext);
         }
-        note_received(host, id, read);
+        record_upload_progress(host, id, read);
         Some(read)
     }
 }
@@ -88,7 +88,7 @@ fn on_established<S: Service>(host: &mut ServiceHost<S>, id: ConnId, is_resumed:
     resources.metrics.tls_resumptions.add(u64::from(is_resumed));
     let until = resources.clock.now().after(resources.limits.keep_alive_time);
     if !resources.draining
-        && let Some(mut conn) = host.find(id).filter(|conn| conn.flags.counted && conn.close_state.is_open())
+        && let Some(mut conn) = host.find_connection(id).filter(|conn| conn.flags.counted && conn.close_state.is_open())
     {
         conn.set_deadline(until);
     }

@@ -99,7 +99,7 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
         #[cfg(feature = "client")]
         (setup::command(), SettingScope::Setup),
         #[cfg(feature = "client")]
-        (setup::doctor(), SettingScope::Generate),
+        (setup::doctor_command(), SettingScope::Generate),
         #[cfg(feature = "client")]
         (hook::command(), SettingScope::Client),
         #[cfg(feature = "client")]
@@ -108,13 +108,13 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
         (questions::command(), SettingScope::Client),
         #[cfg(feature = "client")]
         (erase::command(), SettingScope::Client),
-        (copy_sessions(), SettingScope::CopySessions),
-        (migrate(), SettingScope::Migrate),
-        (restore(), SettingScope::Backup),
+        (copy_sessions_command(), SettingScope::CopySessions),
+        (migrate_command(), SettingScope::Migrate),
+        (restore_command(), SettingScope::Backup),
     ]
 }
 
-fn copy_sessions() -> Command {
+fn copy_sessions_command() -> Command {
     Command::new("copy-sessions").about("Copy delivery.db into a PostgreSQL store").after_help(
         "Copies the sessions, tasks and dead letters in --data-dir to the database at AEP_SESSION_DATABASE_URL, in one \
          transaction. Stop the relay first. The store must be empty and have no active relay. Exit status: 0 on \
@@ -123,7 +123,7 @@ fn copy_sessions() -> Command {
     )
 }
 
-fn migrate() -> Command {
+fn migrate_command() -> Command {
     Command::new("migrate").about("Create or upgrade the database tables").after_help(
         "Creates or upgrades the tables at AEP_DATABASE_URL and AEP_SESSION_DATABASE_URL. Use the role that owns them. \
          In place of a URL that is not set, upgrades the existing file in --data-dir. An older relay cannot start on \
@@ -132,7 +132,7 @@ fn migrate() -> Command {
     )
 }
 
-fn restore() -> Command {
+fn restore_command() -> Command {
     let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
     Command::new("restore")
         .about("Replace the databases with those of a backup")
@@ -145,22 +145,28 @@ fn restore() -> Command {
 }
 
 impl CommandArguments {
-    pub(in crate::ops::config) fn read(matches: &ArgMatches) -> Self {
+    pub(in crate::ops::config) fn from_matches(matches: &ArgMatches) -> Self {
         let none = Self::default();
         match matches.subcommand() {
             #[cfg(feature = "client")]
-            Some(("setup", given)) => Self { command: Some(Subcommand::Setup(SetupCommand::read(given))), ..none },
+            Some(("setup", given)) => {
+                Self { command: Some(Subcommand::Setup(SetupCommand::from_matches(given))), ..none }
+            }
             #[cfg(feature = "client")]
             Some(("doctor", _)) => Self { command: Some(Subcommand::Doctor), ..none },
             #[cfg(feature = "client")]
-            Some(("hook", given)) => Self { command: HookCommand::read(given).map(Subcommand::Hook), ..none },
+            Some(("hook", given)) => Self { command: HookCommand::from_matches(given).map(Subcommand::Hook), ..none },
             #[cfg(feature = "client")]
-            Some(("erase", given)) => Self { command: EraseCommand::read(given).map(Subcommand::Erase), ..none },
+            Some(("erase", given)) => {
+                Self { command: EraseCommand::from_matches(given).map(Subcommand::Erase), ..none }
+            }
             #[cfg(feature = "client")]
-            Some(("notify", given)) => Self { command: NotifyCommand::read(given).map(Subcommand::Notify), ..none },
+            Some(("notify", given)) => {
+                Self { command: NotifyCommand::from_matches(given).map(Subcommand::Notify), ..none }
+            }
             #[cfg(feature = "client")]
             Some(("questions", given)) => {
-                Self { command: QuestionsCommand::read(given).map(Subcommand::Questions), ..none }
+                Self { command: QuestionsCommand::from_matches(given).map(Subcommand::Questions), ..none }
             }
             #[cfg(feature = "client")]
             Some(("tail", given)) => {
@@ -174,7 +180,7 @@ impl CommandArguments {
             }
             #[cfg(feature = "client")]
             Some(("generate", given)) => {
-                Self { command: KubernetesCommand::read(given).map(Subcommand::Kubernetes), ..none }
+                Self { command: KubernetesCommand::from_matches(given).map(Subcommand::Kubernetes), ..none }
             }
             Some(("dlq", given)) => {
                 let list = given.subcommand_matches("list");
@@ -196,10 +202,10 @@ impl CommandArguments {
         let mut this = self.clone();
         // `AEP_TOKEN` overrides a file that only the configuration file names.
         let is_used = |source| source == Source::Flag || settings.variable("AEP_TOKEN").is_none();
-        let token_file = settings.given("token-file").filter(|file| is_used(file.source));
-        this.token_file = token_file.map(|file| settings.path_of(&file)).transpose()?;
+        let token_file = settings.find("token-file").filter(|file| is_used(file.source));
+        this.token_file = token_file.map(|file| settings.parse_path(&file)).transpose()?;
         if let Some(Subcommand::Hook(command)) = &mut this.command {
-            command.tls_ca = settings.path("tls-ca")?;
+            command.tls_ca = settings.read_path("tls-ca")?;
         }
         Ok(this)
     }

@@ -13,7 +13,7 @@ pub(crate) struct EraseCommand {
 }
 
 impl EraseCommand {
-    pub(super) fn read(given: &ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(given: &ArgMatches) -> Option<Self> {
         let url = given.get_one("url").cloned().or_else(|| RelayUrl::parse("").ok())?;
         Some(Self { url, session: given.get_one("session").cloned()? })
     }

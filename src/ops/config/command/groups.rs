@@ -20,7 +20,7 @@ const EVERYDAY_GROUPS: usize = 2;
 
 /// Returns a subcommand's position in the help.
 #[cfg(feature = "client")]
-pub(in crate::ops::config) fn position(command: &Command) -> Option<usize> {
+pub(in crate::ops::config) fn help_position(command: &Command) -> Option<usize> {
     GROUPS.iter().flat_map(|(_, names)| *names).position(|name| *name == command.get_name())
 }
 

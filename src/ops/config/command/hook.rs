@@ -7,7 +7,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::ops::config::client::{CAPTURE_LEVELS, flag, url_argument, valued};
+use crate::ops::config::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
@@ -33,7 +33,7 @@ pub(crate) enum CodingAgent {
 impl CodingAgent {
     pub(crate) const ALL: [Self; 4] = [Self::ClaudeCode, Self::Codex, Self::QwenCode, Self::GeminiCli];
 
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|agent| agent.name() == name)
     }
 
@@ -110,21 +110,25 @@ pub(crate) struct HookCommand {
 }
 
 impl HookCommand {
-    pub(super) fn read(matches: &ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(matches: &ArgMatches) -> Option<Self> {
         let (verb, given) = matches.subcommand()?;
         let (action, agent) = match verb {
-            "install" => (HookAction::Install(given_flags(given)), value::<String>(given, "agent")?),
-            "uninstall" => (HookAction::Uninstall, value(given, "agent")?),
-            _ if value(given, "send-backlog") == Some(true) => (HookAction::SendBacklog, verb.to_owned()),
-            _ if let Some(session) = value(given, "monitor") => (HookAction::Monitor(session), verb.to_owned()),
-            _ if let Some(session) = value(given, "listen-for") => (HookAction::Listen(session), verb.to_owned()),
-            _ if value(given, "share-question") == Some(true) => (HookAction::ShareQuestion, verb.to_owned()),
+            "install" => (HookAction::Install(given_flags(given)), optional_value::<String>(given, "agent")?),
+            "uninstall" => (HookAction::Uninstall, optional_value(given, "agent")?),
+            _ if optional_value(given, "send-backlog") == Some(true) => (HookAction::SendBacklog, verb.to_owned()),
+            _ if let Some(session) = optional_value(given, "monitor") => {
+                (HookAction::Monitor(session), verb.to_owned())
+            }
+            _ if let Some(session) = optional_value(given, "listen-for") => {
+                (HookAction::Listen(session), verb.to_owned())
+            }
+            _ if optional_value(given, "share-question") == Some(true) => (HookAction::ShareQuestion, verb.to_owned()),
             _ => (HookAction::Publish, verb.to_owned()),
         };
         let secret_variables = given.try_get_many::<String>("secret-env").ok().flatten();
-        let agent = CodingAgent::named(&agent)?;
-        let waits_while_away = value(given, "wait-while-away") == Some(true);
-        let wait = value(given, "wait").unwrap_or_default();
+        let agent = CodingAgent::from_name(&agent)?;
+        let waits_while_away = optional_value(given, "wait-while-away") == Some(true);
+        let wait = optional_value(given, "wait").unwrap_or_default();
         let is_default_wait = given.try_contains_id("wait").is_ok_and(|is_defined| is_defined)
             && given.value_source("wait") == Some(ValueSource::DefaultValue);
         let shared_wait = if is_default_wait { DURATION_MAX } else { wait };
@@ -132,35 +136,36 @@ impl HookCommand {
         Some(Self {
             action,
             agent,
-            url: value(given, "url").or_else(|| RelayUrl::parse("").ok())?,
+            url: optional_value(given, "url").or_else(|| RelayUrl::parse("").ok())?,
             tls_ca: None,
-            settings: value(given, "settings"),
-            capture: value(given, "capture"),
+            settings: optional_value(given, "settings"),
+            capture: optional_value(given, "capture"),
             wait: wait.min(agent.wait_max()),
             shared_wait,
-            is_interactive_only: value(given, "interactive-only").unwrap_or(false),
-            unattended_wait: value(given, "wait-unattended").or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
+            is_interactive_only: optional_value(given, "interactive-only").unwrap_or(false),
+            unattended_wait: optional_value(given, "wait-unattended")
+                .or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
             waits_while_away,
-            away_after: value(given, "away-after").unwrap_or_default(),
-            timeout: value(given, "timeout").unwrap_or_default(),
+            away_after: optional_value(given, "away-after").unwrap_or_default(),
+            timeout: optional_value(given, "timeout").unwrap_or_default(),
             secret_variables: secret_variables.into_iter().flatten().cloned().collect(),
-            keeps_pii: value(given, "keep-pii").unwrap_or(false),
-            session_prefix: value(given, "session-prefix").unwrap_or_default(),
-            machine: value(given, "machine"),
-            skips_check: value(given, "no-check").unwrap_or(false),
+            keeps_pii: optional_value(given, "keep-pii").unwrap_or(false),
+            session_prefix: optional_value(given, "session-prefix").unwrap_or_default(),
+            machine: optional_value(given, "machine"),
+            skips_check: optional_value(given, "no-check").unwrap_or(false),
         })
     }
 }
 
 /// Returns the value of an argument that not every subcommand defines.
-fn value<T: Clone + Send + Sync + 'static>(given: &ArgMatches, id: &str) -> Option<T> {
+fn optional_value<T: Clone + Send + Sync + 'static>(given: &ArgMatches, id: &str) -> Option<T> {
     given.try_get_one::<T>(id).ok().flatten().cloned()
 }
 
-/// Returns the [`options`] that were given, as words of a command line.
+/// Returns the [`hook_arguments`] that were given, as words of a command line.
 fn given_flags(given: &ArgMatches) -> Vec<String> {
     let mut words = Vec::new();
-    for option in options() {
+    for option in hook_arguments() {
         let id = option.get_id().as_str();
         if given.value_source(id) != Some(ValueSource::CommandLine) {
             continue;
@@ -178,7 +183,7 @@ fn given_flags(given: &ArgMatches) -> Vec<String> {
 }
 
 /// Defines the flags that `hook install` copies into the agent's settings.
-fn options() -> [Arg; 11] {
+fn hook_arguments() -> [Arg; 11] {
     let duration = |text: &str| {
         parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
     };
@@ -194,33 +199,56 @@ fn options() -> [Arg; 11] {
         if text.ends_with('*') { Err("expected the prefix without the grant's final *".to_owned()) } else { name(text) }
     };
     [
-        valued("session-prefix", "TEXT", "Start each session's name with this text, such as pay- for the grant pay-*")
-            .value_parser(prefix),
-        valued("machine", "NAME", "Name of this machine in each event's source [default: the host name]")
+        value_argument(
+            "session-prefix",
+            "TEXT",
+            "Start each session's name with this text, such as pay- for the grant pay-*",
+        )
+        .value_parser(prefix),
+        value_argument("machine", "NAME", "Name of this machine in each event's source [default: the host name]")
             .value_parser(name),
-        valued("capture", "LEVEL", "How much content to publish [default: metadata, and redacted for questions]")
-            .value_parser(CAPTURE_LEVELS),
-        valued("wait", "DURATION", "How long a question waits for an answer before the agent asks in its terminal")
-            .default_value("55s")
-            .value_parser(duration),
-        valued("wait-unattended", "DURATION", "End that wait after this time, such as 1s, if no watch page can answer")
-            .value_parser(duration),
-        flag(
+        value_argument(
+            "capture",
+            "LEVEL",
+            "How much content to publish [default: metadata, and redacted for questions]",
+        )
+        .value_parser(CAPTURE_LEVELS),
+        value_argument(
+            "wait",
+            "DURATION",
+            "How long a question waits for an answer before the agent asks in its terminal",
+        )
+        .default_value("55s")
+        .value_parser(duration),
+        value_argument(
+            "wait-unattended",
+            "DURATION",
+            "End that wait after this time, such as 1s, if no watch page can answer",
+        )
+        .value_parser(duration),
+        switch_argument(
             "wait-while-away",
             "Wait only while the user is away from the terminal, by default as long as the agent allows",
         ),
-        valued("away-after", "DURATION", "Time without input in the terminal after which the user counts as away")
-            .default_value("30s")
-            .requires("wait-while-away")
-            .value_parser(idle_time),
-        flag("interactive-only", "Do not wait for an answer in a scripted run that has no prompt, such as codex exec"),
-        valued("timeout", "DURATION", "How long to wait for the relay before letting the agent continue")
+        value_argument(
+            "away-after",
+            "DURATION",
+            "Time without input in the terminal after which the user counts as away",
+        )
+        .default_value("30s")
+        .requires("wait-while-away")
+        .value_parser(idle_time),
+        switch_argument(
+            "interactive-only",
+            "Do not wait for an answer in a scripted run that has no prompt, such as codex exec",
+        ),
+        value_argument("timeout", "DURATION", "How long to wait for the relay before letting the agent continue")
             .default_value("800ms")
             .value_parser(duration),
-        valued("secret-env", "NAME", "Mask the value of this environment variable when redacting (repeatable)")
+        value_argument("secret-env", "NAME", "Mask the value of this environment variable when redacting (repeatable)")
             .action(ArgAction::Append)
             .value_parser(NonEmptyStringValueParser::new()),
-        flag("keep-pii", "Do not mask email addresses and phone numbers when redacting"),
+        switch_argument("keep-pii", "Do not mask email addresses and phone numbers when redacting"),
     ]
 }
 
@@ -235,7 +263,7 @@ pub(super) fn command() -> Command {
         Command::new(agent.name())
             .about(about)
             .arg(url())
-            .args(options())
+            .args(hook_arguments())
             .args([listen, monitor, send, share])
             .after_help(help)
     };
@@ -243,7 +271,7 @@ pub(super) fn command() -> Command {
         let agent = Arg::new("agent").value_name("AGENT").required(true).help("The coding agent");
         Command::new(name).about(about).args([
             agent.value_parser(CodingAgent::ALL.map(CodingAgent::name)),
-            valued("settings", "FILE", "File to edit [default: the agent's settings in your home directory]")
+            value_argument("settings", "FILE", "File to edit [default: the agent's settings in your home directory]")
                 .value_parser(value_parser!(PathBuf)),
         ])
     };
@@ -254,8 +282,8 @@ pub(super) fn command() -> Command {
         .subcommands([
             edit("install", "Add the hooks to an agent's settings")
                 .arg(url())
-                .args(options())
-                .arg(flag("no-check", "Do not ask the relay whether the token may publish"))
+                .args(hook_arguments())
+                .arg(switch_argument("no-check", "Do not ask the relay whether the token may publish"))
                 .after_help(INSTALL_HELP),
             edit("uninstall", "Remove the hooks from an agent's settings")
                 .after_help("Example:\n  aep-relay hook uninstall codex"),

@@ -21,7 +21,7 @@ pub enum JwtCommand {
 }
 
 impl JwtCommand {
-    pub(super) fn read(verb: &str, args: &mut ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(verb: &str, args: &mut ArgMatches) -> Option<Self> {
         match verb {
             "sign" => Some(Self::Sign {
                 subject: args.remove_one("sub")?,
@@ -35,7 +35,7 @@ impl JwtCommand {
 }
 
 /// Adds the two subcommands to the `token` group.
-pub(super) fn extend(group: Command) -> Command {
+pub(super) fn add_subcommands(group: Command) -> Command {
     if group.get_name() != "token" {
         return group;
     }

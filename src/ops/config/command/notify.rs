@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, Command, value_parser};
 
-use crate::ops::config::client::{CAPTURE_LEVELS, flag, url_argument, valued};
+use crate::ops::config::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
@@ -54,7 +54,7 @@ impl fmt::Debug for SecretSource {
 }
 
 impl NotifyCommand {
-    pub(super) fn read(given: &ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(given: &ArgMatches) -> Option<Self> {
         let secret = |value: &str, file: &str| {
             let value = given.get_one::<String>(value).filter(|value| !value.is_empty());
             given.get_one(file).cloned().map(SecretSource::File).or_else(|| value.cloned().map(SecretSource::Value))
@@ -89,38 +89,42 @@ pub(super) fn parse_link(text: &str) -> Result<RelayUrl, &'static str> {
 
 pub(super) fn command() -> Command {
     let duration = |name, default: &'static str, help| {
-        valued(name, "DURATION", help).default_value(default).value_parser(|text: &str| {
+        value_argument(name, "DURATION", help).default_value(default).value_parser(|text: &str| {
             let duration = parse_duration(text).filter(|duration| *duration <= Duration::from_secs(30 * 86_400));
             duration.ok_or("expected a duration of up to 30 days, such as 5s or 1h")
         })
     };
-    let file = |name, help| valued(name, "FILE", help).value_parser(value_parser!(PathBuf));
+    let file = |name, help| value_argument(name, "FILE", help).value_parser(value_parser!(PathBuf));
     Command::new("notify")
         .about("Send a notification when an agent waits or fails")
         .args([
             url_argument().long("url"),
-            valued("to", "URL", "URL of the ntfy topic, Slack webhook or other webhook")
+            value_argument("to", "URL", "URL of the ntfy topic, Slack webhook or other webhook")
                 .env("AEP_NOTIFY_TO")
                 .hide_env_values(true),
             file("to-file", "Read the URL from FILE, instead of --to"),
-            valued("format", "FORMAT", "What the destination expects")
+            value_argument("format", "FORMAT", "What the destination expects")
                 .required(true)
                 .value_parser(["ntfy", "slack", "json"]),
-            valued("link", "URL", "Address of the watch page. Messages link to it, and hooks wait for an answer there")
-                .value_parser(parse_link),
+            value_argument(
+                "link",
+                "URL",
+                "Address of the watch page. Messages link to it, and hooks wait for an answer there",
+            )
+            .value_parser(parse_link),
             duration("after", "5s", "Report a question once it has been open for this long"),
             duration("max-age", "1h", "Do not report questions and runs that are older than this"),
-            flag("finished", "Also report runs that have finished"),
-            valued("session", "SESSION", "Report only this session (repeatable)").action(ArgAction::Append),
-            valued("agent", "AGENT", "Report only this agent (repeatable)").action(ArgAction::Append),
-            valued("filter", "JSON", "With --format json: forward every event that matches, instead")
+            switch_argument("finished", "Also report runs that have finished"),
+            value_argument("session", "SESSION", "Report only this session (repeatable)").action(ArgAction::Append),
+            value_argument("agent", "AGENT", "Report only this agent (repeatable)").action(ArgAction::Append),
+            value_argument("filter", "JSON", "With --format json: forward every event that matches, instead")
                 .conflicts_with_all(["after", "max-age", "finished"]),
-            valued("capture", "LEVEL", "How much content to send. redacted and full add prompts and commands")
+            value_argument("capture", "LEVEL", "How much content to send. redacted and full add prompts and commands")
                 .default_value("metadata")
                 .value_parser(CAPTURE_LEVELS),
             file("state", "Save progress in FILE, and resume from it after a restart"),
             // Defined for its variable. The flag is hidden, because other users can read a process's arguments.
-            valued("secret", "SECRET", "Signing secret").env("AEP_NOTIFY_SECRET").hide(true),
+            value_argument("secret", "SECRET", "Signing secret").env("AEP_NOTIFY_SECRET").hide(true),
             file("secret-file", "With --format json: read the signing secret from FILE, instead of AEP_NOTIFY_SECRET"),
         ])
         .after_help(

@@ -2,7 +2,7 @@
 
 use clap::{ArgMatches, Command};
 
-use crate::ops::config::client::{TailWish, client_command, selection_arguments};
+use crate::ops::config::client::{TailArgs, client_command, selection_arguments};
 use crate::ops::relay_url::RelayUrl;
 
 #[derive(Debug, Clone)]
@@ -11,16 +11,16 @@ pub(crate) struct QuestionsCommand {
     /// Print JSON lines, even on a terminal.
     pub(crate) json: bool,
     /// The filter and the capture ceiling.
-    pub(crate) selection: TailWish,
+    pub(crate) selection: TailArgs,
 }
 
 impl QuestionsCommand {
-    pub(super) fn read(given: &ArgMatches) -> Option<Self> {
+    pub(super) fn from_matches(given: &ArgMatches) -> Option<Self> {
         let values = |name: &'static str| Some((name, given.get_many(name)?.cloned().collect()));
         let having = ["session", "agent"].into_iter().filter_map(values).collect();
-        let selection = TailWish {
+        let selection = TailArgs {
             severity: given.get_one("severity").cloned(),
-            ..TailWish::selecting(having, given.get_one("filter").cloned(), given.get_one("capture").cloned())
+            ..TailArgs::with_selection(having, given.get_one("filter").cloned(), given.get_one("capture").cloned())
         };
         Some(Self { url: given.get_one("url").cloned()?, json: given.get_flag("json"), selection })
     }

@@ -6,7 +6,7 @@ use clap::{ArgAction, ArgMatches, Command, value_parser};
 
 use super::hook::CodingAgent;
 use super::notify::{SecretSource, parse_link};
-use crate::ops::config::client::{flag, valued};
+use crate::ops::config::client::{switch_argument, value_argument};
 use crate::ops::relay_url::RelayUrl;
 
 /// `aep-relay setup`. A choice that is `None` keeps its earlier value.
@@ -28,12 +28,12 @@ pub(crate) struct SetupCommand {
 }
 
 impl SetupCommand {
-    pub(super) fn read(given: &ArgMatches) -> Self {
+    pub(super) fn from_matches(given: &ArgMatches) -> Self {
         let agents = given.get_many::<String>("agent");
         let notify_file = given.get_one("notify-file").cloned().map(SecretSource::File);
         Self {
             agents: agents
-                .map(|names| names.map(|name| CodingAgent::named(name)).collect::<Option<_>>().unwrap_or_default()),
+                .map(|names| names.map(|name| CodingAgent::from_name(name)).collect::<Option<_>>().unwrap_or_default()),
             hook_flags: given.get_one("hook-flags").cloned(),
             link: given.get_one("link").cloned(),
             forgets_link: given.get_flag("no-link"),
@@ -50,33 +50,41 @@ impl SetupCommand {
 pub(super) fn command() -> Command {
     let flags = |name, help| {
         let split = |text: &str| shlex::split(text).ok_or("a quotation mark is not closed");
-        valued(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
+        value_argument(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
     };
     let notify = ["notify", "notify-file", "notify-flags"];
     Command::new("setup")
         .about("Connect your coding agents, and run the relay as a user service")
         .args([
-            valued("link", "URL", "Address at which your phone reaches the relay. Shows a QR code that signs it in")
-                .value_parser(parse_link),
-            flag("no-link", "Forget that address").conflicts_with("link"),
-            valued("notify", "URL", "Send notifications to this ntfy topic or Slack webhook"),
-            valued("notify-file", "FILE", "Read that URL from FILE, so that other users cannot see it")
+            value_argument(
+                "link",
+                "URL",
+                "Address at which your phone reaches the relay. Shows a QR code that signs it in",
+            )
+            .value_parser(parse_link),
+            switch_argument("no-link", "Forget that address").conflicts_with("link"),
+            value_argument("notify", "URL", "Send notifications to this ntfy topic or Slack webhook"),
+            value_argument("notify-file", "FILE", "Read that URL from FILE, so that other users cannot see it")
                 .value_parser(value_parser!(PathBuf))
                 .conflicts_with("notify"),
             flags("notify-flags", "More flags for `aep-relay notify`, such as '--finished --after 30s'"),
-            flag("no-notify", "Stop sending notifications").conflicts_with_all(notify),
-            valued("agent", "AGENT", "Connect only this agent (repeatable), or all that are installed [default: all]")
-                .action(ArgAction::Append)
-                .value_parser([&CodingAgent::ALL.map(CodingAgent::name)[..], &["all"]].concat()),
+            switch_argument("no-notify", "Stop sending notifications").conflicts_with_all(notify),
+            value_argument(
+                "agent",
+                "AGENT",
+                "Connect only this agent (repeatable), or all that are installed [default: all]",
+            )
+            .action(ArgAction::Append)
+            .value_parser([&CodingAgent::ALL.map(CodingAgent::name)[..], &["all"]].concat()),
             flags(
                 "hook-flags",
                 "Replace the hooks' flags [default: '--capture redacted --wait-while-away --interactive-only']",
             ),
-            flag("remove", "Remove the hooks and services. The token and the history stay")
+            switch_argument("remove", "Remove the hooks and services. The token and the history stay")
                 .conflicts_with_all(notify)
                 .conflicts_with_all(["link", "agent", "hook-flags"]),
-            flag("dry-run", "Only list the changes"),
-            flag("yes", "Do not ask before making the changes").short('y'),
+            switch_argument("dry-run", "Only list the changes"),
+            switch_argument("yes", "Do not ask before making the changes").short('y'),
         ])
         .after_help(
             "Examples:\n  aep-relay setup\n  aep-relay setup --link https://laptop.example.net --notify \
@@ -86,7 +94,7 @@ pub(super) fn command() -> Command {
         )
 }
 
-pub(super) fn doctor() -> Command {
+pub(super) fn doctor_command() -> Command {
     Command::new("doctor").about("Check what setup installed, from the hooks to the notifications").after_help(
         "Stops at the first problem and says how to fix it. Runs each agent's hook for a test session, and sends a \
          test notification.\n\

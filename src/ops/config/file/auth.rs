@@ -9,9 +9,9 @@ use toml::de::{DeTable, DeValue};
 
 use crate::base::text;
 use crate::ops::auth::{Token, hash};
+use crate::ops::auth_settings::{AuthSettings, NamedToken, PrincipalLimits};
 use crate::ops::config::setting::value::{parse_bytes, parse_integer};
 use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
-use crate::ops::scoped::{AuthSettings, NamedToken, PrincipalLimits};
 use crate::wire::json;
 
 /// Large enough for a bundle of all public CAs.
@@ -31,22 +31,22 @@ pub(super) fn read(settings: &Settings<'_>, path: &str, text: &str) -> Result<Op
     let file = DeTable::parse(text).map_err(|error| ConfigError::new(error.message()))?;
     let Some(auth) = file.get_ref().get("auth") else { return Ok(None) };
     let reader = AuthReader { settings, path, text };
-    let table = reader.table(auth, "[auth]", &["token", "jwt", "limit"])?;
+    let table = reader.read_table(auth, "[auth]", &["token", "jwt", "limit"])?;
     let tokens = reader
-        .list(table.get("token"), "auth.token must be an array of tables; start each entry with [[auth.token]]")?;
+        .read_list(table.get("token"), "auth.token must be an array of tables; start each entry with [[auth.token]]")?;
     Ok(Some(AuthSettings {
-        tokens: tokens.iter().map(|token| reader.token(token)).collect::<Result<_, _>>()?,
-        issuers: table.get("jwt").map(|jwt| reader.issuers(jwt)).transpose()?.unwrap_or_default(),
-        limits: reader.limits(table.get("limit"))?,
+        tokens: tokens.iter().map(|token| reader.read_token(token)).collect::<Result<_, _>>()?,
+        issuers: table.get("jwt").map(|jwt| reader.read_issuers(jwt)).transpose()?.unwrap_or_default(),
+        limits: reader.read_limits(table.get("limit"))?,
     }))
 }
 
 impl AuthReader<'_> {
-    fn token(&self, node: &TomlNode<'_>) -> Result<NamedToken, ConfigError> {
-        let mut inline = self.table(node, "[[auth.token]]", TOKEN_KEYS)?.clone();
-        let (name, token) = (self.string(node, "name")?, self.file(node, "file")?);
+    fn read_token(&self, node: &TomlNode<'_>) -> Result<NamedToken, ConfigError> {
+        let mut inline = self.read_table(node, "[[auth.token]]", TOKEN_KEYS)?.clone();
+        let (name, token) = (self.read_string(node, "name")?, self.read_file(node, "file")?);
         if Token::parse(token.as_bytes()).is_none() {
-            return Err(self.error(node, &format!("the token file is invalid; expected {}", Token::ACCEPTED)));
+            return Err(self.error_at(node, &format!("the token file is invalid; expected {}", Token::ACCEPTED)));
         }
         inline.remove("name");
         inline.remove("file");
@@ -54,7 +54,7 @@ impl AuthReader<'_> {
             None => grants_json(&DeValue::Table(inline)),
             Some(grants) if inline.is_empty() => grants_json(grants.get_ref()),
             Some(grants) => {
-                return Err(self.error(
+                return Err(self.error_at(
                     &grants,
                     "this token's permissions are given twice; use either the grants key or separate keys such as \
                      read and publish",
@@ -65,14 +65,16 @@ impl AuthReader<'_> {
     }
 
     /// Reads the `[[auth.limit]]` entries.
-    fn limits(&self, node: Option<&TomlNode<'_>>) -> Result<BTreeMap<String, PrincipalLimits>, ConfigError> {
+    fn read_limits(&self, node: Option<&TomlNode<'_>>) -> Result<BTreeMap<String, PrincipalLimits>, ConfigError> {
         let mut limits = BTreeMap::new();
-        for entry in self.list(node, "auth.limit must be an array of tables; start each entry with [[auth.limit]]")? {
-            let table = self.table(entry, "[[auth.limit]]", &["principal", "rate", "byte-rate", "connections"])?;
+        for entry in
+            self.read_list(node, "auth.limit must be an array of tables; start each entry with [[auth.limit]]")?
+        {
+            let table = self.read_table(entry, "[[auth.limit]]", &["principal", "rate", "byte-rate", "connections"])?;
             let limit = |key: &str, unit: &str, parse: fn(&str) -> Option<usize>, max: usize| {
                 let read = |node: &TomlNode<'_>| {
                     let text = node.get_ref().as_str().map_or_else(|| to_json(node.get_ref()), str::to_owned);
-                    let problem = || self.error(node, &format!("{key} must be from 1 to {max} {unit}"));
+                    let problem = || self.error_at(node, &format!("{key} must be from 1 to {max} {unit}"));
                     parse(&text).filter(|limit| (1..=max).contains(limit)).ok_or_else(problem)
                 };
                 table.get(key).map(read).transpose()
@@ -81,59 +83,72 @@ impl AuthReader<'_> {
             let bytes = limit("byte-rate", "bytes per second", parse_bytes, PrincipalLimits::BYTES_MAX)?;
             let connections =
                 limit("connections", "streams and WebSockets", parse_integer, PrincipalLimits::EVENTS_MAX)?;
-            if limits.insert(self.string(entry, "principal")?, PrincipalLimits { events, bytes, connections }).is_some()
+            if limits
+                .insert(self.read_string(entry, "principal")?, PrincipalLimits { events, bytes, connections })
+                .is_some()
             {
-                return Err(self.error(entry, "another [[auth.limit]] entry has the same principal; merge the two"));
+                return Err(self.error_at(entry, "another [[auth.limit]] entry has the same principal; merge the two"));
             }
         }
         Ok(limits)
     }
 
-    fn table<'n, 't>(&self, node: &'n TomlNode<'t>, name: &str, keys: &[&str]) -> Result<&'n DeTable<'t>, ConfigError> {
+    fn read_table<'n, 't>(
+        &self,
+        node: &'n TomlNode<'t>,
+        name: &str,
+        keys: &[&str],
+    ) -> Result<&'n DeTable<'t>, ConfigError> {
         let table = node
             .get_ref()
             .as_table()
-            .ok_or_else(|| self.error(node, &format!("expected a TOML table with the header {name}")))?;
+            .ok_or_else(|| self.error_at(node, &format!("expected a TOML table with the header {name}")))?;
         let Some((key, value)) = table.iter().find(|(key, _)| !keys.contains(&&**key.get_ref())) else {
             return Ok(table);
         };
         let hint = "general settings must come before the file's first [table] header";
-        Err(self
-            .error(value, &format!("unknown key {} in {name}; accepted: {}; {hint}", key.get_ref(), keys.join(", "))))
+        Err(self.error_at(
+            value,
+            &format!("unknown key {} in {name}; accepted: {}; {hint}", key.get_ref(), keys.join(", ")),
+        ))
     }
 
-    fn list<'n, 't>(&self, node: Option<&'n TomlNode<'t>>, rule: &str) -> Result<&'n [TomlNode<'t>], ConfigError> {
+    fn read_list<'n, 't>(&self, node: Option<&'n TomlNode<'t>>, rule: &str) -> Result<&'n [TomlNode<'t>], ConfigError> {
         let Some(node) = node else { return Ok(&[]) };
-        node.get_ref().as_array().map(|items| &**items).ok_or_else(|| self.error(node, rule))
+        node.get_ref().as_array().map(|items| &**items).ok_or_else(|| self.error_at(node, rule))
     }
 
-    fn strings(&self, table: &DeTable<'_>, key: &str) -> Result<BTreeSet<String>, ConfigError> {
+    fn read_strings(&self, table: &DeTable<'_>, key: &str) -> Result<BTreeSet<String>, ConfigError> {
         let rule = format!("{key} must be a list of strings");
         let string =
-            |item: &TomlNode<'_>| item.get_ref().as_str().map(str::to_owned).ok_or_else(|| self.error(item, &rule));
-        self.list(table.get(key), &rule)?.iter().map(string).collect()
+            |item: &TomlNode<'_>| item.get_ref().as_str().map(str::to_owned).ok_or_else(|| self.error_at(item, &rule));
+        self.read_list(table.get(key), &rule)?.iter().map(string).collect()
     }
 
-    fn string(&self, table: &TomlNode<'_>, key: &str) -> Result<String, ConfigError> {
+    fn read_string(&self, table: &TomlNode<'_>, key: &str) -> Result<String, ConfigError> {
         let node = table.get_ref().get(key);
         let text = node.and_then(|node| node.get_ref().as_str()).filter(|text| !text.is_empty());
         text.map(str::to_owned)
-            .ok_or_else(|| self.error(node.unwrap_or(table), &format!("{key} must be set to a non-empty string")))
+            .ok_or_else(|| self.error_at(node.unwrap_or(table), &format!("{key} must be set to a non-empty string")))
     }
 
     /// Returns the trimmed content of the file that `key` names.
-    fn file(&self, table: &TomlNode<'_>, key: &str) -> Result<String, ConfigError> {
-        let setting = self.setting(table, key)?;
+    fn read_file(&self, table: &TomlNode<'_>, key: &str) -> Result<String, ConfigError> {
+        let setting = self.read_setting(table, key)?;
         let content = self.settings.read_file(&setting, FILE_BYTES_MAX, "the path of a text file, at most 1 MiB")?;
         Ok(text::trim(&content).to_owned())
     }
 
-    fn setting(&self, table: &TomlNode<'_>, key: &str) -> Result<Setting, ConfigError> {
-        Ok(Setting { name: self.error(table, key).to_string(), source: Source::File, value: self.string(table, key)? })
+    fn read_setting(&self, table: &TomlNode<'_>, key: &str) -> Result<Setting, ConfigError> {
+        Ok(Setting {
+            name: self.error_at(table, key).to_string(),
+            source: Source::File,
+            value: self.read_string(table, key)?,
+        })
     }
 
-    fn error(&self, node: &TomlNode<'_>, problem: &str) -> ConfigError {
-        ConfigError::in_file(self.path, super::line_at(self.text, node.span().start), problem)
+    fn error_at(&self, node: &TomlNode<'_>, problem: &str) -> ConfigError {
+        ConfigError::at_line(self.path, super::line_number_at(self.text, node.span().start), problem)
     }
 }
 

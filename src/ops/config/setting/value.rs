@@ -108,7 +108,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_can_panic(text in ".*|[0-9]{1,21}(\\.[0-9]{1,12})?(s|ms|h|y|T|TB)") {
+        fn arbitrary_text_never_causes_a_panic(text in ".*|[0-9]{1,21}(\\.[0-9]{1,12})?(s|ms|h|y|T|TB)") {
             let _ = (parse_bytes(&text), parse_duration(&text));
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{BYTES_MAX, DURATION_OR_ZERO_RANGE, SettingKind, SettingRow};
 use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::config::token;
-use crate::ops::renewable::RenewableFile;
+use crate::ops::renewable_file::RenewableFile;
 
 pub(in crate::ops::config) const CLUSTER: &str = "Cluster";
 
@@ -15,7 +15,7 @@ const URL_ACCEPTED: &str = "nats://HOST[:PORT] or tls://HOST[:PORT], or several 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
-const fn row(flag: &'static str, value: &'static str, default: &'static str, help: &'static str) -> SettingRow {
+const fn setting_row(flag: &'static str, value: &'static str, default: &'static str, help: &'static str) -> SettingRow {
     SettingRow {
         flag,
         heading: CLUSTER,
@@ -27,67 +27,72 @@ const fn row(flag: &'static str, value: &'static str, default: &'static str, hel
 }
 
 pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
-    row(
+    setting_row(
         "cluster-url",
         "URL",
         "default: no cluster",
         "Comma-separated NATS servers through which relays share events: nats://host:port or tls://host:port",
     ),
-    row("cluster-name", "NAME", "default aep", "Relays with the same cluster name share the NATS stream AEP_<name>"),
-    row(
+    setting_row(
+        "cluster-name",
+        "NAME",
+        "default aep",
+        "Relays with the same cluster name share the NATS stream AEP_<name>",
+    ),
+    setting_row(
         "relay-id",
         "NAME",
         "default: random",
         "This relay's name in the cluster. Startup fails if a running relay has the same name",
     ),
-    row(
+    setting_row(
         "cluster-domain",
         "NAME",
         "default: none",
         "JetStream domain that holds the stream. Set it when connecting through a leaf node",
     ),
-    row(
+    setting_row(
         "cluster-wait",
         "ON|OFF",
         "default off",
         "If NATS is unreachable at startup, answer 503 until it is reachable, instead of exiting",
     ),
-    row("cluster-user", "NAME", "default: none", "NATS user name"),
-    row(
+    setting_row("cluster-user", "NAME", "default: none", "NATS user name"),
+    setting_row(
         "cluster-password-file",
         "PATH",
         "default: none",
         "File with the NATS password, instead of AEP_CLUSTER_PASSWORD. Without --cluster-user, it is sent as a NATS \
          token",
     ),
-    row(
+    setting_row(
         "cluster-creds",
         "PATH",
         "default: none",
         "NATS credentials file with a user JWT and NKey seed, or only a seed",
     ),
-    row(
+    setting_row(
         "cluster-ca",
         "PATH",
         "default: the system's CAs",
         "PEM file with the CAs to trust for NATS. Setting it makes TLS mandatory",
     ),
-    row(
+    setting_row(
         "cluster-replicas",
         "COUNT",
         "default: 3 if NATS is clustered, otherwise 1",
         "Number of NATS servers that keep a copy of the cluster's events",
     ),
-    row("cluster-storage", "KIND", "default file", "Where NATS keeps the cluster's events: file or memory"),
-    row(
+    setting_row("cluster-storage", "KIND", "default file", "Where NATS keeps the cluster's events: file or memory"),
+    setting_row(
         "cluster-bytes",
         "BYTES",
         "default 4GiB",
         "Maximum size of the NATS stream, at least four times the max_payload of NATS. Above it, the oldest events \
          are discarded. Unset size, age, storage and replicas follow an existing stream",
     ),
-    row("cluster-age", "SECONDS", "default 86400", "How long NATS keeps the cluster's events"),
-    row(
+    setting_row("cluster-age", "SECONDS", "default 86400", "How long NATS keeps the cluster's events"),
+    setting_row(
         "cluster-publish-time",
         "SECONDS",
         "default 10",
@@ -106,7 +111,7 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
             why: "",
         },
     },
-    row(
+    setting_row(
         "cluster-isolation-time",
         "SECONDS",
         "default 15",
@@ -162,7 +167,7 @@ impl ClusterSettings {
     }
 
     /// Returns the settings without a password that came from a file, because the relay rereads that file on reconnect.
-    pub(in crate::ops::config) fn without_renewable(&self) -> Self {
+    pub(in crate::ops::config) fn without_file_password(&self) -> Self {
         Self { password: self.password.clone().filter(|_| self.password_file.is_none()), ..self.clone() }
     }
 }
@@ -170,41 +175,51 @@ impl ClusterSettings {
 /// Reads the settings. Returns `None` if no cluster is configured.
 pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<Option<ClusterSettings>, ConfigError> {
     let name = |flag| {
-        settings.parsed(flag, "1 to 63 letters, digits, hyphens or underscores", |text| {
-            (text.len() < 64 && consists_of(text, b"-_")).then(|| text.to_owned())
+        settings.parse_with(flag, "1 to 63 letters, digits, hyphens or underscores", |text| {
+            (text.len() < 64 && has_only_alphanumerics_and(text, b"-_")).then(|| text.to_owned())
         })
     };
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let (password, _) = token::secret(settings, "AEP_CLUSTER_PASSWORD", "cluster-password-file", "a password", text)?;
-    let is_set = |flag| settings.given(flag).is_some();
+    let (password, _) =
+        token::read_secret(settings, "AEP_CLUSTER_PASSWORD", "cluster-password-file", "a password", text)?;
+    let is_set = |flag| settings.find(flag).is_some();
     let resolved = ClusterSettings {
-        urls: urls(settings)?,
+        urls: resolve_urls(settings)?,
         name: name("cluster-name")?.unwrap_or_else(|| "aep".to_owned()),
         relay_id: name("relay-id")?,
-        user: settings.parsed("cluster-user", "a user name", text)?,
+        user: settings.parse_with("cluster-user", "a user name", text)?,
         password: password.map(NatsPassword),
         password_file: token::secret_file(settings, "AEP_CLUSTER_PASSWORD", "cluster-password-file")?,
-        creds: settings.path("cluster-creds")?.map(RenewableFile::new),
-        ca: settings.path("cluster-ca")?.map(RenewableFile::new),
+        creds: settings.read_path("cluster-creds")?.map(RenewableFile::new),
+        ca: settings.read_path("cluster-ca")?.map(RenewableFile::new),
         domain: name("cluster-domain")?,
-        waits: settings.switch("cluster-wait", false)?,
-        replicas: Some(settings.count("cluster-replicas", 0, 1..=5)?).filter(|count| *count > 0),
-        in_memory: is_set("cluster-storage").then_some(settings.either("cluster-storage", "file", "memory")?),
-        stream_bytes: is_set("cluster-bytes").then_some(settings.bytes("cluster-bytes", 0, 4 << 20..=BYTES_MAX, "")?),
-        age: is_set("cluster-age").then_some(settings.seconds("cluster-age", DAY, [60 * SECOND, 3650 * DAY])?),
-        publish_time: settings.seconds("cluster-publish-time", 10 * SECOND, [SECOND, DAY])?,
-        isolation_time: settings.seconds("cluster-isolation-time", 15 * SECOND, DURATION_OR_ZERO_RANGE)?,
+        waits: settings.read_switch("cluster-wait", false)?,
+        replicas: Some(settings.read_count("cluster-replicas", 0, 1..=5)?).filter(|count| *count > 0),
+        in_memory: is_set("cluster-storage").then_some(settings.read_binary_choice(
+            "cluster-storage",
+            "file",
+            "memory",
+        )?),
+        stream_bytes: is_set("cluster-bytes").then_some(settings.read_size(
+            "cluster-bytes",
+            0,
+            4 << 20..=BYTES_MAX,
+            "",
+        )?),
+        age: is_set("cluster-age").then_some(settings.read_duration("cluster-age", DAY, [60 * SECOND, 3650 * DAY])?),
+        publish_time: settings.read_duration("cluster-publish-time", 10 * SECOND, [SECOND, DAY])?,
+        isolation_time: settings.read_duration("cluster-isolation-time", 15 * SECOND, DURATION_OR_ZERO_RANGE)?,
     };
     Ok(Some(resolved).filter(|resolved| !resolved.urls.is_empty()))
 }
 
-fn urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
-    let Some(setting) = settings.given("cluster-url") else { return Ok(Vec::new()) };
+fn resolve_urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
+    let Some(setting) = settings.find("cluster-url") else { return Ok(Vec::new()) };
     let name = &setting.name;
     if !cfg!(feature = "cluster") {
         return Err(ConfigError::new(format!("{name} is set, but this binary was built without the cluster feature")));
     }
-    if let Some(snapshot) = settings.given("snapshot") {
+    if let Some(snapshot) = settings.find("snapshot") {
         return Err(ConfigError::new(format!(
             "{name} and {0} cannot be combined, because a cluster keeps its events in NATS instead of a snapshot file; \
              unset {0} (under systemd, add the line Environment=AEP_SNAPSHOT= to the service)",
@@ -214,13 +229,13 @@ fn urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
     let parse = |url: &str| {
         let url = url.trim().trim_end_matches('/').to_ascii_lowercase();
         let host = url.strip_prefix("nats://").or_else(|| url.strip_prefix("tls://"))?;
-        consists_of(host, b"-_.:[]").then_some(url)
+        has_only_alphanumerics_and(host, b"-_.:[]").then_some(url)
     };
     // The error omits the value, which may contain a password.
     let urls: Option<_> = setting.value.split(',').map(parse).collect();
-    urls.ok_or_else(|| ConfigError::secret(name, "is invalid", URL_ACCEPTED))
+    urls.ok_or_else(|| ConfigError::invalid_secret(name, "is invalid", URL_ACCEPTED))
 }
 
-fn consists_of(text: &str, punctuation: &[u8]) -> bool {
+fn has_only_alphanumerics_and(text: &str, punctuation: &[u8]) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
 }

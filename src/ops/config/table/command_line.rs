@@ -11,7 +11,7 @@ use crate::ops::config::command::arguments::CommandArguments;
 use crate::ops::config::command::scope::SettingScope;
 use crate::ops::config::command::{CliCommand, SERVE, commands, groups};
 #[cfg(feature = "client")]
-use crate::ops::config::command::{arguments::Subcommand, target};
+use crate::ops::config::command::{arguments::Subcommand, target_url};
 #[cfg(feature = "client")]
 use crate::ops::config::setting::Source;
 use crate::ops::config::setting::{ConfigError, Settings};
@@ -79,9 +79,9 @@ impl CommandLine {
         let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
         // Clap copies each setting into each subcommand. For all settings, that takes milliseconds, which an agent
         // would pay for each hook. Only help and error messages need the settings that the arguments do not name.
-        let named: Vec<_> = rows().filter(|row| arguments.iter().any(|word| row.is_named_by(word))).collect();
+        let named: Vec<_> = rows().filter(|row| arguments.iter().any(|word| row.matches_argument(word))).collect();
         let mut matches = match_arguments(command_with_settings(&named), arguments.clone())
-            .map_err(|error| with_all_settings(error, arguments))?;
+            .map_err(|error| reparse_with_all_settings(error, arguments))?;
         #[cfg(feature = "client")]
         crate::ops::config::client::validate(&matches)?;
         let mut flags: HashMap<_, _> =
@@ -96,8 +96,8 @@ impl CommandLine {
         }
         #[cfg(feature = "client")]
         let url_source = matches.subcommand().and_then(|(_, matches)| url_source(matches));
-        let command_arguments = CommandArguments::read(&matches);
-        let command = CliCommand::read(matches).filter(|_| command_arguments.command.is_none());
+        let command_arguments = CommandArguments::from_matches(&matches);
+        let command = CliCommand::from_matches(matches).filter(|_| command_arguments.command.is_none());
         let scope = if matches!(command, Some(CliCommand::Jwt(_))) { SettingScope::Jwt } else { scope };
         // The relay itself must judge the configuration, so that it logs and counts a refusal.
         #[cfg(feature = "client")]
@@ -122,7 +122,7 @@ impl CommandLine {
         })
     }
 
-    pub(in crate::ops::config) fn of_settings(flags: HashMap<&'static str, String>) -> Self {
+    pub(in crate::ops::config) fn from_settings(flags: HashMap<&'static str, String>) -> Self {
         Self { flags, ..Self::default() }
     }
 
@@ -140,7 +140,7 @@ impl CommandLine {
         if self.scope == SettingScope::Client {
             let mut command_arguments = self.command_arguments.with_client_settings(settings)?;
             if let Some(url) = command_arguments.command.as_mut().and_then(Subcommand::url_mut) {
-                target::resolve_url(url, self.scope, self.url_source, &settings.without_environment())?;
+                target_url::resolve_url(url, self.scope, self.url_source, &settings.without_environment())?;
             }
             return Ok(command_arguments);
         }
@@ -187,23 +187,23 @@ pub(crate) fn is_agent_hook(arguments: impl IntoIterator<Item = OsString>) -> bo
 }
 
 /// Repeats a failed parse with all settings defined, so that the help or the error message can mention them.
-fn with_all_settings(error: clap::Error, arguments: Vec<OsString>) -> clap::Error {
+fn reparse_with_all_settings(error: clap::Error, arguments: Vec<OsString>) -> clap::Error {
     if error.kind() == ErrorKind::DisplayVersion {
         return error;
     }
     let is_brief = arguments.iter().any(|word| word == "-h");
-    let parser = if is_brief { brief(command()) } else { command() };
+    let parser = if is_brief { with_brief_help(command()) } else { command() };
     match_arguments(groups::with_grouped_help(parser, is_brief), arguments).err().unwrap_or(error)
 }
 
 fn match_arguments(parser: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
-    complete_switches(&mut arguments, &parser);
+    add_implicit_switch_values(&mut arguments, &parser);
     parser.try_get_matches_from(arguments)
 }
 
 /// Rewrites `--sessions dlq` to `--sessions=on dlq`, so that a switch does not take a subcommand as its value. Other
 /// flags always take the next word, even in `--data-dir sessions`.
-fn complete_switches(arguments: &mut [OsString], parser: &Command) {
+fn add_implicit_switch_values(arguments: &mut [OsString], parser: &Command) {
     let mut arguments = arguments.iter_mut().take_while(|argument| *argument != "--").peekable();
     while let Some(argument) = arguments.next() {
         let flag = argument.to_str().and_then(|argument| argument.strip_prefix("--"));
@@ -227,10 +227,10 @@ pub(in crate::ops::config) fn command() -> Command {
 /// them, so that its help lists those that it reads.
 fn command_with_settings(settings: &[&SettingRow]) -> Command {
     let with_settings = |(command, scope): (Command, SettingScope)| {
-        let arguments: Vec<Arg> = settings.iter().map(|row| row.argument_of(&command, scope)).collect();
+        let arguments: Vec<Arg> = settings.iter().map(|row| row.to_subcommand_argument(&command, scope)).collect();
         command.args(arguments)
     };
-    root_command().args(settings.iter().map(|row| row.argument())).subcommands(commands().map(with_settings))
+    root_command().args(settings.iter().map(|row| row.to_argument())).subcommands(commands().map(with_settings))
 }
 
 /// Builds the command line for man pages and shell completions. Each subcommand has only the settings that it reads.
@@ -238,12 +238,12 @@ fn command_with_settings(settings: &[&SettingRow]) -> Command {
 #[must_use]
 pub fn documented_command() -> Command {
     let with_settings = |(command, scope): (Command, SettingScope)| {
-        let arguments: Vec<Arg> = rows().map(|row| row.argument_of(&command, scope)).collect();
+        let arguments: Vec<Arg> = rows().map(|row| row.to_subcommand_argument(&command, scope)).collect();
         command.args(arguments.into_iter().filter(|setting| !setting.is_hide_set()))
     };
     let mut subcommands: Vec<Command> = commands().map(with_settings).collect();
-    subcommands.sort_by_key(groups::position);
-    let root = root_command().disable_help_subcommand(true).args(rows().map(|row| row.argument().global(false)));
+    subcommands.sort_by_key(groups::help_position);
+    let root = root_command().disable_help_subcommand(true).args(rows().map(|row| row.to_argument().global(false)));
     root.subcommands(subcommands)
 }
 
@@ -257,7 +257,7 @@ fn root_command() -> Command {
 }
 
 /// Reduces the server's help to the common settings, for `-h`.
-fn brief(parser: Command) -> Command {
+fn with_brief_help(parser: Command) -> Command {
     let shorten = |setting: Arg| match COMMON.iter().find(|(flag, _)| setting.get_id() == flag) {
         Some((_, help)) => setting.help(*help).help_heading(None),
         None => setting.hide(true),
@@ -272,19 +272,19 @@ impl SettingRow {
     }
 
     /// Returns whether `word` is this setting's flag, alone or followed by `=` and a value.
-    fn is_named_by(&self, word: &OsStr) -> bool {
+    fn matches_argument(&self, word: &OsStr) -> bool {
         let name = word.as_encoded_bytes().strip_prefix(b"--").and_then(|rest| rest.split(|byte| *byte == b'=').next());
         name == Some(self.flag.as_bytes())
     }
 
-    fn argument(&self) -> Arg {
+    fn to_argument(&self) -> Arg {
         let takes_numbers = matches!(self.placeholder(), "COUNT" | "BYTES" | "SECONDS" | "PORT");
         let arg = Arg::new(self.flag);
         let arg = if self.is_switch() { arg.num_args(0..=1).default_missing_value("on") } else { arg };
         arg.long(self.flag)
             .global(true)
             .value_name(self.placeholder())
-            .help(format!("{} [{}, {}]", self.help, self.variable(), self.default_text()))
+            .help(format!("{} [{}, {}]", self.help, self.variable_name(), self.default_text()))
             .help_heading(self.heading)
             // A negative number is refused later, with the same message as in a variable.
             .allow_negative_numbers(takes_numbers)
@@ -292,11 +292,11 @@ impl SettingRow {
     }
 
     /// Returns the flag as a subcommand's help describes it.
-    fn argument_of(&self, command: &Command, scope: SettingScope) -> Arg {
+    fn to_subcommand_argument(&self, command: &Command, scope: SettingScope) -> Arg {
         if command.get_name() == SERVE {
-            return self.argument();
+            return self.to_argument();
         }
-        let arg = self.argument().help_heading("Settings");
+        let arg = self.to_argument().help_heading("Settings");
         match (scope, self.flag) {
             (SettingScope::Client, "host") => arg.help("Host of the relay, as an alternative to --url"),
             (SettingScope::Client, "port") => arg.help("Port of the relay, as an alternative to --url"),
@@ -309,7 +309,7 @@ impl SettingRow {
             _ if scope == SettingScope::Server || self.is_switch() || !scope.includes(self.flag) => arg.hide(true),
             (_, "data-dir") => arg.help(format!("The relay's data directory [AEP_DATA_DIR, {}]", self.default_text())),
             (_, "token-file" | "admin-token-file") => {
-                arg.help(format!("File that holds the token to send [{}]", self.variable()))
+                arg.help(format!("File that holds the token to send [{}]", self.variable_name()))
             }
             _ => arg,
         }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::{SettingKind, SettingRow, in_units, rows};
+use super::{SettingKind, SettingRow, format_size, rows};
 use crate::base::listen_address::UNIX;
 use crate::limits::core_settings::AllLimits;
 
@@ -20,24 +20,24 @@ const COLUMNS: usize = 98;
 pub fn example_file() -> String {
     let mut file = HEAD.to_owned();
     let mut heading = "";
-    for row in listed() {
+    for row in example_rows() {
         if row.heading != heading {
             heading = row.heading;
             let _infallible = write!(file, "\n\n## {heading}\n");
         }
-        let _infallible = write!(file, "\n{}#{} = {}\n", row.comment(), row.flag, row.example());
+        let _infallible = write!(file, "\n{}#{} = {}\n", row.toml_comment(), row.flag, row.example_value());
     }
     file
 }
 
 /// Returns every row except `config`.
-fn listed() -> impl Iterator<Item = &'static SettingRow> {
+fn example_rows() -> impl Iterator<Item = &'static SettingRow> {
     rows().filter(|row| !matches!(row.kind, SettingKind::Custom("FILE")))
 }
 
 impl SettingRow {
     /// Formats the help and the default as a TOML comment.
-    fn comment(&self) -> String {
+    fn toml_comment(&self) -> String {
         let mut lines = vec![String::new()];
         for word in format!("{} [{}]", self.help, self.default_text()).split(' ') {
             match lines.last_mut() {
@@ -53,7 +53,7 @@ impl SettingRow {
     }
 
     /// Returns the default in TOML, or a valid example if there is none.
-    fn example(&self) -> String {
+    fn example_value(&self) -> String {
         let mut limits = AllLimits::default();
         let default = self.default.and_then(|text| text.strip_prefix("default "));
         let text = match self.kind {
@@ -61,8 +61,8 @@ impl SettingRow {
                 return field(&mut limits).to_string();
             }
             SettingKind::Seconds { field, .. } => return field(&mut limits).as_secs_f64().to_string(),
-            SettingKind::Bytes { field, .. } | SettingKind::Memory { field, .. } => in_units(*field(&mut limits)),
-            SettingKind::Switch { .. } => self.value_in(&mut limits).unwrap_or_default(),
+            SettingKind::Bytes { field, .. } | SettingKind::Memory { field, .. } => format_size(*field(&mut limits)),
+            SettingKind::Switch { .. } => self.format_limit_value(&mut limits).unwrap_or_default(),
             SettingKind::Custom("PORT" | "COUNT") => return default.unwrap_or("2").to_owned(),
             SettingKind::Custom(_) if default.is_some() => default.unwrap_or_default().to_owned(),
             SettingKind::Custom("PATH") => format!("/etc/aep-relay/{}", self.flag.trim_end_matches("-file")),
@@ -91,7 +91,7 @@ mod tests {
         let machine = Machine { cores: 2, descriptors: 200_000, memory: 64 << 30 };
         let file = example_file();
         let mut lines = file.lines().filter(|line| line.starts_with('#') && !line.starts_with("# "));
-        for row in listed() {
+        for row in example_rows() {
             let line = lines.find(|line| !line.starts_with("##")).unwrap();
             let (flag, value) = line[1..].split_once(" = ").unwrap();
             assert_eq!(flag, row.flag);

@@ -12,25 +12,25 @@ const BYTES_MIN: usize = 1 << 20;
 const AGE_DEFAULT: Duration = Duration::from_secs(30 * 86_400);
 const AGE_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(36_500 * 86_400)];
 
-const fn row(flag: &'static str, value: &'static str, default: &'static str, help: &'static str) -> SettingRow {
+const fn setting_row(flag: &'static str, value: &'static str, default: &'static str, help: &'static str) -> SettingRow {
     let kind = SettingKind::Custom(value);
     SettingRow { flag, heading: HISTORY, help, default: Some(default), reloadable: false, kind }
 }
 
 pub(super) const HISTORY_ROWS: &[SettingRow] = &[
-    row(
+    setting_row(
         "history",
         "ON|OFF",
         "default off",
         "Keep activity events in --data-dir, so that they survive a restart or crash. Not allowed in a cluster",
     ),
-    row(
+    setting_row(
         "history-bytes",
         "BYTES",
         "default 1GiB",
         "Disk space for the history, at least 1 MiB. Above it, the oldest events are removed",
     ),
-    row("history-age", "SECONDS", "default 30d", "How long the history keeps an event after receiving it"),
+    setting_row("history-age", "SECONDS", "default 30d", "How long the history keeps an event after receiving it"),
 ];
 
 /// The resolved settings. [`HISTORY_ROWS`] describes each.
@@ -42,12 +42,12 @@ pub(crate) struct HistorySettings {
 
 /// Reads the settings. Returns `None` if history is off.
 pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<Option<HistorySettings>, ConfigError> {
-    let bytes = settings.bytes("history-bytes", BYTES_DEFAULT, BYTES_MIN..=BYTES_MAX, "")?;
-    let age = settings.seconds("history-age", AGE_DEFAULT, AGE_RANGE)?;
-    if !settings.switch("history", false)? {
+    let bytes = settings.read_size("history-bytes", BYTES_DEFAULT, BYTES_MIN..=BYTES_MAX, "")?;
+    let age = settings.read_duration("history-age", AGE_DEFAULT, AGE_RANGE)?;
+    if !settings.read_switch("history", false)? {
         return Ok(None);
     }
-    if let Some((history, cluster)) = settings.given("history").zip(settings.given("cluster-url")) {
+    if let Some((history, cluster)) = settings.find("history").zip(settings.find("cluster-url")) {
         return Err(ConfigError::new(format!(
             "{0} and {1} cannot be combined, because a cluster keeps its history in NATS; remove {0}",
             history.name, cluster.name

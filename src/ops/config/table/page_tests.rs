@@ -13,23 +13,23 @@ flag without `--`, such as `max-body`; only `--config` has no key. A setting nee
 
 #[test]
 fn the_settings_reference_page_is_current() {
-    check_page("docs/reference/settings.md", "src/ops/config/table.rs", &page());
+    check_page("docs/reference/settings.md", "src/ops/config/table.rs", &render_page());
 }
 
-fn page() -> String {
+fn render_page() -> String {
     let rows: Vec<&SettingRow> = rows().collect();
-    let sections: String = rows.chunk_by(|row, next| row.heading == next.heading).map(section).collect();
+    let sections: String = rows.chunk_by(|row, next| row.heading == next.heading).map(render_section).collect();
     format!("{INTRODUCTION}{sections}")
 }
 
 /// Formats rows that have the same heading.
-fn section(rows: &[&SettingRow]) -> String {
+fn render_section(rows: &[&SettingRow]) -> String {
     let lines: String = rows.iter().copied().map(table_line).collect();
     format!("\n## {}\n\n| Setting | Default | Meaning |\n|---|---|---|\n{lines}", rows[0].heading)
 }
 
 fn table_line(row: &SettingRow) -> String {
-    let names = markdown_cell(&format!("`--{}={}`<br>`{}`", row.flag, row.placeholder(), row.variable()));
+    let names = markdown_cell(&format!("`--{}={}`<br>`{}`", row.flag, row.placeholder(), row.variable_name()));
     let reload_mark = if row.reloadable { " **Reloadable**." } else { "" };
     format!("| {names} | {} | {}.{reload_mark} |\n", default_cell(row), markdown_cell(row.help))
 }

@@ -45,13 +45,13 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
 
 /// Reads and checks the certificates and the key.
 pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<TlsSettings, ConfigError> {
-    let admin = settings.switch("admin-tls", false)?;
+    let admin = settings.read_switch("admin-tls", false)?;
     let needs = |what: &str, other: &str| ConfigError::new(format!("{what} also needs {other}"));
-    let identity = match (settings.given("tls-cert"), settings.given("tls-key")) {
+    let identity = match (settings.find("tls-cert"), settings.find("tls-key")) {
         (Some(cert), Some(key)) => {
-            let chain = read(settings, &cert, CHAIN_ACCEPTED, |file| parse_certificates(file))?;
-            let identity = TlsIdentity::new(chain, read(settings, &key, KEY_ACCEPTED, parse_key)?);
-            Some(identity.map_err(|problem| ConfigError::unusable(&cert, &problem, CHAIN_ACCEPTED))?)
+            let chain = read_and_parse_file(settings, &cert, CHAIN_ACCEPTED, |file| parse_certificates(file))?;
+            let identity = TlsIdentity::new(chain, read_and_parse_file(settings, &key, KEY_ACCEPTED, parse_key)?);
+            Some(identity.map_err(|problem| ConfigError::unusable_file(&cert, &problem, CHAIN_ACCEPTED))?)
         }
         (Some(cert), None) => {
             return Err(needs(&cert.name, "AEP_TLS_KEY (the same file may hold the certificate and key)"));
@@ -63,12 +63,12 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<TlsSett
         (None, None) => None,
     };
     let ca = settings
-        .given("tls-ca")
-        .map(|ca| read(settings, &ca, "a PEM file of certificates", |file| parse_certificates(file)));
+        .find("tls-ca")
+        .map(|ca| read_and_parse_file(settings, &ca, "a PEM file of certificates", |file| parse_certificates(file)));
     Ok(TlsSettings { identity, admin, ca: ca.transpose()? })
 }
 
-fn read<T>(
+fn read_and_parse_file<T>(
     settings: &Settings<'_>,
     setting: &Setting,
     accepted: &str,
@@ -76,12 +76,12 @@ fn read<T>(
 ) -> Result<T, ConfigError> {
     // Other errors quote the value, which here could be a private key.
     if setting.value.contains("-----BEGIN") {
-        return Err(ConfigError::secret(
+        return Err(ConfigError::invalid_secret(
             &setting.name,
             "contains PEM text instead of a file path",
             "the path of a PEM file",
         ));
     }
-    let content = settings.read_bytes(setting, FILE_BYTES_MAX, accepted)?;
-    parse(&content).map_err(|problem| ConfigError::unusable(setting, &problem, accepted))
+    let content = settings.read_file_bytes(setting, FILE_BYTES_MAX, accepted)?;
+    parse(&content).map_err(|problem| ConfigError::unusable_file(setting, &problem, accepted))
 }

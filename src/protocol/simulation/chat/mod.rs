@@ -5,18 +5,18 @@
 //! Invariants: a paused connection delivers no input. An accepted message is broadcast even if its sender disconnects
 //! before the archive replies.
 
-mod world;
+mod driver;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::rules::{GROUP, LifecycleChecker, Numbered, OrderChecker};
+use super::rule_checks::{GROUP, LifecycleChecker, OrderChecker, SequencedMail};
 use crate::engine::service::{
     ConnId, CoreId, Ending, Flow, Group, Lane, LateInput, Liveness, Message, Post, Pushed, Response, Verdict,
     WebSocketClose, WebSocketRules, WebSocketUpgrade, Work,
 };
-use crate::limits::Room;
+use crate::limits::QueueShare;
 use crate::ops::metrics;
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::simulation::outbox::FANOUT;
@@ -43,7 +43,7 @@ enum ChatMail {
     Archived(ConnId, ChatMessage),
 }
 
-type Out<'a> = &'a mut dyn Post<Numbered<ChatMail>>;
+type Out<'a> = &'a mut dyn Post<SequencedMail<ChatMail>>;
 
 #[derive(Debug, Default)]
 struct Member {
@@ -69,7 +69,7 @@ struct Chat {
 impl Chat {
     fn broadcast(&mut self, out: Out<'_>, chat_message: ChatMessage) {
         for to in (0..out.out().cores()).map(|core| CoreId(u16::try_from(core).unwrap())) {
-            out.mail_fanout(to, self.order.number(FANOUT, to, 0, ChatMail::Broadcast(chat_message)));
+            out.mail_fanout(to, self.order.assign_sequence(FANOUT, to, 0, ChatMail::Broadcast(chat_message)));
         }
     }
 
@@ -78,7 +78,7 @@ impl Chat {
         encode_text(&mut frame, format!("{} {}", chat_message.speaker, chat_message.number).as_bytes());
         let run = out.outbox().write_run(Lane(5), &frame);
         for &conn in self.members.keys() {
-            if out.outbox().push_run(conn, run, Room::Whole, 0) == Pushed::Full {
+            if out.outbox().push_run(conn, run, QueueShare::Whole, 0) == Pushed::Full {
                 let close = WebSocketClose { code: 1013, reason: "" };
                 out.outbox().cut(conn, b"", close, Ending::SlowConsumer);
             }
@@ -87,7 +87,7 @@ impl Chat {
 }
 
 impl Protocol for Chat {
-    type Mail = Numbered<ChatMail>;
+    type Mail = SequencedMail<ChatMail>;
     type Endpoint = ();
 
     fn paths(&self) -> &'static [Path<()>] {
@@ -95,10 +95,10 @@ impl Protocol for Chat {
     }
 
     fn on_request(&mut self, _: Out<'_>, conn: ConnId, (): (), request: &Request<'_>) -> Verdict {
-        self.lifecycles.request(conn);
-        self.lifecycles.open(conn);
+        self.lifecycles.on_request(conn);
+        self.lifecycles.on_open(conn);
         self.members.insert(conn, Member::default());
-        let Handshake::Accept(accept) = Handshake::of(request.head) else {
+        let Handshake::Accept(accept) = Handshake::from_request(request.head) else {
             panic!("expected a valid WebSocket handshake")
         };
         let rules = WebSocketRules {
@@ -119,7 +119,7 @@ impl Protocol for Chat {
     fn health(&self, _: &mut ObjectWriter) {}
 
     fn on_message(&mut self, out: Out<'_>, conn: ConnId, message: Message<'_>) -> Flow {
-        self.lifecycles.input(conn);
+        self.lifecycles.on_input(conn);
         let Message::Text(text) = message else { panic!("no chat message should be too large") };
         let words: Vec<&str> = std::str::from_utf8(&text).unwrap().split(' ').collect();
         let chat_message = ChatMessage { speaker: words[0].parse().unwrap(), number: words[1].parse().unwrap() };
@@ -159,8 +159,8 @@ impl Protocol for Chat {
         GROUP
     }
 
-    fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: Numbered<ChatMail>) {
-        match self.order.take(from, mail) {
+    fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: SequencedMail<ChatMail>) {
+        match self.order.check_received(from, mail) {
             ChatMail::Broadcast(chat_message) => {
                 assert!(usize::from(from.0) < out.out().cores());
                 self.deliver(out, chat_message);
@@ -182,13 +182,13 @@ impl Protocol for Chat {
     }
 
     fn on_closing(&mut self, out: Out<'_>, conn: ConnId) {
-        self.lifecycles.closing(conn);
+        self.lifecycles.on_closing(conn);
         self.members.remove(&conn);
         assert_eq!(out.outbox().push(conn, b"", 0), Pushed::Gone, "a closing connection must not accept output");
     }
 
     fn on_gone(&mut self, _: Out<'_>, conn: ConnId, _: Ending) {
-        self.lifecycles.gone(conn);
+        self.lifecycles.on_gone(conn);
     }
 
     fn hears_late(&self, input: LateInput<'_>) -> bool {

@@ -2,15 +2,15 @@
 
 use crate::engine::service::{ConnId, LateInput, Work};
 use crate::protocol::Protocol;
-use crate::protocol::simulation::machine::{Core, LaneEntry, Machine};
+use crate::protocol::simulation::machine::{Core, LaneEntry, SimEngine};
 use crate::protocol::simulation::outbox::{FANOUT, INGEST};
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::{Exchange, Kind, Socket};
+use crate::protocol::simulation::socket::{RequestState, Socket, SocketKind};
 use crate::wire::http1::RequestHead;
 
 /// A core's shutdown stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum ShutdownStage {
     /// The shutdown has not begun on this core.
     Serve,
     /// The core is answering the requests that it accepted.
@@ -24,7 +24,7 @@ pub(crate) enum Stage {
 }
 
 impl<P: Protocol> Core<P> {
-    pub(crate) fn stage(&self) -> Stage {
+    pub(crate) fn stage(&self) -> ShutdownStage {
         self.stage
     }
 
@@ -32,9 +32,9 @@ impl<P: Protocol> Core<P> {
     /// `hears_late` is accepted until the ingest lane ends.
     pub(in crate::protocol::simulation) fn blocks_input_of(&self, conn: ConnId, socket: &Socket) -> bool {
         match (self.stage, socket.kind, socket.requests.front()) {
-            (Stage::Serve, _, _) => false,
-            (Stage::Answer, Kind::WebSocket, _) => !self.protocol.hears_late(LateInput::Message(conn)),
-            (Stage::Answer, Kind::Http, Some(ask)) => {
+            (ShutdownStage::Serve, _, _) => false,
+            (ShutdownStage::Answer, SocketKind::WebSocket, _) => !self.protocol.hears_late(LateInput::Message(conn)),
+            (ShutdownStage::Answer, SocketKind::Http, Some(ask)) => {
                 let head = RequestHead::decode_whole(ask.head.as_bytes()).expect("the request head should be valid");
                 !self.protocol.hears_late(LateInput::Request(&head))
             }
@@ -43,18 +43,18 @@ impl<P: Protocol> Core<P> {
     }
 
     fn has_unanswered_requests(&self) -> bool {
-        let owes = |kind, exchange: &Exchange| kind == Kind::Http && matches!(exchange, Exchange::Answer);
+        let owes = |kind, exchange: &RequestState| kind == SocketKind::Http && matches!(exchange, RequestState::Answer);
         self.out.sockets.values().any(|socket| !socket.is_closing() && owes(socket.kind, &socket.exchange))
     }
 }
 
-impl<P: Protocol> Machine<P> {
+impl<P: Protocol> SimEngine<P> {
     pub(crate) fn begin_drain(&mut self, core: usize) {
         let node = &mut self.cores[core];
-        node.stage = Stage::Answer;
+        node.stage = ShutdownStage::Answer;
         node.protocol.on_drain(&mut node.out);
         node.work = Work::Left;
-        self.dispatch(core);
+        self.dispatch_outgoing(core);
     }
 
     /// Runs all cores until they have shut down. `outside` runs after each iteration, and must call `begin_drain` for
@@ -62,11 +62,11 @@ impl<P: Protocol> Machine<P> {
     pub(crate) fn drain(&mut self, random: &mut Random, mut outside: impl FnMut(&mut Self, &mut Random, usize)) {
         for _ in 0..5_000 {
             for core in 0..self.cores.len() {
-                self.turn(core, random);
+                self.run_iteration(core, random);
                 outside(self, random, core);
-                self.advance(core);
+                self.advance_shutdown(core);
             }
-            if self.cores.iter().all(|core| core.stage == Stage::Leave) {
+            if self.cores.iter().all(|core| core.stage == ShutdownStage::Leave) {
                 return;
             }
         }
@@ -74,34 +74,38 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Advances a core through every stage that it has completed.
-    fn advance(&mut self, core: usize) {
+    fn advance_shutdown(&mut self, core: usize) {
         while let Some(next) = self.next_stage(core) {
             self.cores[core].stage = next;
         }
     }
 
-    fn next_stage(&mut self, core: usize) -> Option<Stage> {
+    fn next_stage(&mut self, core: usize) -> Option<ShutdownStage> {
         let cores = self.cores.len();
         let node = &mut self.cores[core];
         let is_at_rest = node.work == Work::Idle && node.lanes.iter().flatten().all(|lane| lane.is_empty());
-        let in_body = node.out.sockets.values().any(|socket| socket.is_in_body());
+        let in_body = node.out.sockets.values().any(|socket| socket.is_receiving_body());
         if !is_at_rest || in_body {
             return None;
         }
         match node.stage {
-            Stage::Answer if node.protocol.is_quiescent() => {
+            ShutdownStage::Answer if node.protocol.is_quiescent() => {
                 assert!(!node.has_unanswered_requests(), "a quiescent service has an unanswered request");
                 self.end_lane(core, INGEST);
-                Some(Stage::Own)
+                Some(ShutdownStage::Own)
             }
-            Stage::Own if node.ends[INGEST] == cores && node.protocol.is_quiescent() => {
+            ShutdownStage::Own if node.ends[INGEST] == cores && node.protocol.is_quiescent() => {
                 self.end_lane(core, FANOUT);
-                Some(Stage::Deliver)
+                Some(ShutdownStage::Deliver)
             }
-            Stage::Deliver if node.ends[FANOUT] == cores => {
-                (node.protocol.on_goodbye(&mut node.out) == Work::Idle).then_some(Stage::Leave)
+            ShutdownStage::Deliver if node.ends[FANOUT] == cores => {
+                (node.protocol.on_goodbye(&mut node.out) == Work::Idle).then_some(ShutdownStage::Leave)
             }
-            Stage::Serve | Stage::Answer | Stage::Own | Stage::Deliver | Stage::Leave => None,
+            ShutdownStage::Serve
+            | ShutdownStage::Answer
+            | ShutdownStage::Own
+            | ShutdownStage::Deliver
+            | ShutdownStage::Leave => None,
         }
     }
 

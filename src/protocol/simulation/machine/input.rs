@@ -2,17 +2,17 @@
 
 use std::hash::Hash;
 
-use crate::engine::service::{Ending, Flow, HttpFault, Message, Outbox, Payload, Verdict};
+use crate::engine::service::{Ending, Flow, HttpError, Message, Outbox, Payload, Verdict};
 use crate::protocol::routes::{self, Match, Route};
-use crate::protocol::simulation::machine::{Machine, SimConn};
-use crate::protocol::simulation::socket::{Exchange, Kind, SimRequest};
+use crate::protocol::simulation::machine::{SimConn, SimEngine};
+use crate::protocol::simulation::socket::{RequestState, SimRequest, SocketKind};
 use crate::protocol::{Protocol, Refused, Request};
 use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
 
-impl<P: Protocol> Machine<P> {
+impl<P: Protocol> SimEngine<P> {
     /// Delivers a connection's next input. Returns whether there was any to deliver.
-    pub(crate) fn take_input(&mut self, at: SimConn) -> bool {
+    pub(crate) fn deliver_next_input(&mut self, at: SimConn) -> bool {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get(&at.conn) else { return false };
         let is_blocked = core.blocks_input_of(at.conn, socket);
@@ -20,14 +20,14 @@ impl<P: Protocol> Machine<P> {
             return false;
         };
         match (socket.kind, &mut socket.exchange) {
-            (Kind::WebSocket, _) => self.read_message(at),
-            (_, Exchange::Body { bytes, to_come, .. }) => {
+            (SocketKind::WebSocket, _) => self.read_message(at),
+            (_, RequestState::Body { bytes, to_come, .. }) => {
                 bytes.extend(to_come.pop_front().unwrap_or_default());
                 self.read_body(at);
             }
             _ => self.read_request(at),
         }
-        self.move_out(at);
+        self.begin_requested_move(at);
         true
     }
 
@@ -48,7 +48,7 @@ impl<P: Protocol> Machine<P> {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get_mut(&at.conn) else { return };
         let Some(SimRequest { head: text, mut body, principal }) = socket.requests.pop_front() else { return };
-        socket.exchange = Exchange::Answer;
+        socket.exchange = RequestState::Answer;
         (at.conn, &text).hash(&mut core.out.trace);
         let head = RequestHead::decode_whole(text.as_bytes()).expect("the request head should be valid");
         let target = Target::parse(head.target);
@@ -66,14 +66,14 @@ impl<P: Protocol> Machine<P> {
                 let socket = core.out.sockets.get_mut(&at.conn).filter(|socket| socket.moves_to.is_some());
                 let socket = socket.expect("a protocol may defer a request only to move its connection");
                 socket.requests.push_front(SimRequest { head: text.clone(), body, principal });
-                (socket.exchange, socket.parked) = (Exchange::Idle, true);
+                (socket.exchange, socket.parked) = (RequestState::Idle, true);
             }
             Verdict::Respond(response) => core.out.respond(at.conn, response),
             Verdict::ReadBody { tag, bytes_max } => {
-                let exchange = core.exchange_of(at.conn);
-                assert!(matches!(exchange, Exchange::Answer), "a request must be answered exactly once");
+                let exchange = core.request_state_mut(at.conn);
+                assert!(matches!(exchange, RequestState::Answer), "a request must be answered exactly once");
                 let bytes = body.pop_front().unwrap_or_default();
-                *exchange = Exchange::Body { tag, bytes_max, bytes, to_come: body };
+                *exchange = RequestState::Body { tag, bytes_max, bytes, to_come: body };
                 self.read_body(at);
             }
             Verdict::Later => {}
@@ -84,17 +84,21 @@ impl<P: Protocol> Machine<P> {
     /// Refuses a body that has grown too large, or delivers it if it is complete.
     fn read_body(&mut self, at: SimConn) {
         let core = &mut self.cores[at.core];
-        let exchange = core.exchange_of(at.conn);
-        let Exchange::Body { tag, bytes_max, bytes, to_come } = exchange else { return };
+        let exchange = core.request_state_mut(at.conn);
+        let RequestState::Body { tag, bytes_max, bytes, to_come } = exchange else { return };
         let (tag, bytes_max) = (*tag, *bytes_max);
         if bytes.len() > bytes_max {
-            *exchange = Exchange::Answer;
-            let refusal = core.protocol.refusal(Refused::Fault(HttpFault::BodyTooLarge(bytes_max)));
+            *exchange = RequestState::Answer;
+            let refusal = core.protocol.refusal(Refused::Fault(HttpError::BodyTooLarge(bytes_max)));
             core.out.respond(at.conn, refusal);
-            core.out.sockets.get_mut(&at.conn).expect("the connection should be open").end(Ending::ProtocolError);
+            core.out
+                .sockets
+                .get_mut(&at.conn)
+                .expect("the connection should be open")
+                .begin_close(Ending::ProtocolError);
         } else if to_come.is_empty() {
             let body = std::mem::take(bytes);
-            *exchange = Exchange::Answer;
+            *exchange = RequestState::Answer;
             (at.conn, &body).hash(&mut core.out.trace);
             core.protocol.on_body(&mut core.out, at.conn, tag, body);
         }

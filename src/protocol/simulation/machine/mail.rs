@@ -6,15 +6,15 @@ use std::sync::atomic::Ordering;
 
 use crate::engine::service::{Admits, CoreId, Mail};
 use crate::protocol::Protocol;
-use crate::protocol::simulation::machine::drain::Stage;
-use crate::protocol::simulation::machine::{LaneEntry, Machine};
-use crate::protocol::simulation::outbox::Weighed;
+use crate::protocol::simulation::machine::drain::ShutdownStage;
+use crate::protocol::simulation::machine::{LaneEntry, SimEngine};
+use crate::protocol::simulation::outbox::SizedMail;
 use crate::protocol::simulation::outbox::{FANOUT, INGEST};
 use crate::protocol::simulation::random::Random;
 
-impl<P: Protocol> Machine<P> {
+impl<P: Protocol> SimEngine<P> {
     /// Moves a core's outgoing messages into the receivers' lanes.
-    pub(in crate::protocol::simulation) fn dispatch(&mut self, from: usize) {
+    pub(in crate::protocol::simulation) fn dispatch_outgoing(&mut self, from: usize) {
         while let Some((ingest, to, mail)) = self.cores[from].out.mail.pop_front() {
             let lane = if ingest { INGEST } else { FANOUT };
             self.cores[usize::from(to.0)].lanes[lane][from].push_back(LaneEntry::Mail(mail));
@@ -22,11 +22,11 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Sends a message from a background thread. The message is lost if the core has exited.
-    pub(crate) fn post(&mut self, to: usize, lane: usize, mail: P::Mail) {
+    pub(crate) fn post_from_background(&mut self, to: usize, lane: usize, mail: P::Mail) {
         let outside = self.cores.len();
-        let mail = Weighed::new(mail);
+        let mail = SizedMail::new(mail);
         let core = &mut self.cores[to];
-        if core.stage() != Stage::Leave {
+        if core.stage() != ShutdownStage::Leave {
             if lane == INGEST {
                 self.ingest_bytes[to].fetch_add(mail.weight, Ordering::Relaxed);
             }
@@ -35,11 +35,11 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Returns the backpressure that a background thread sees on a core's ingest lane.
-    pub(crate) fn room(&self, to: usize) -> Admits {
-        Admits::of(self.ingest_bytes[to].load(Ordering::Relaxed), self.ingest_bytes_max)
+    pub(crate) fn ingest_backpressure(&self, to: usize) -> Admits {
+        Admits::for_queue_size(self.ingest_bytes[to].load(Ordering::Relaxed), self.ingest_bytes_max)
     }
 
-    pub(in crate::protocol::simulation) fn take_mail(&mut self, core: usize, random: &mut Random) {
+    pub(in crate::protocol::simulation) fn deliver_mail(&mut self, core: usize, random: &mut Random) {
         let all = random.chance(1, 2);
         let outside = self.cores.len();
         loop {
@@ -54,7 +54,7 @@ impl<P: Protocol> Machine<P> {
             let (lane, from) = waiting[random.index(waiting.len())];
             (lane, from).hash(&mut node.out.trace);
             match node.lanes[lane][from].pop_front() {
-                Some(LaneEntry::Mail(Weighed { mail, weight })) => {
+                Some(LaneEntry::Mail(SizedMail { mail, weight })) => {
                     assert_eq!(
                         mail.group(),
                         node.protocol.group(),
@@ -69,7 +69,7 @@ impl<P: Protocol> Machine<P> {
                 Some(LaneEntry::End) => node.ends[lane] += 1,
                 None => return,
             }
-            self.dispatch(core);
+            self.dispatch_outgoing(core);
         }
     }
 }

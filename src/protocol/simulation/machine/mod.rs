@@ -7,7 +7,7 @@
 pub(crate) mod drain;
 mod input;
 mod mail;
-mod moving;
+mod migration;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,13 +15,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::sync::atomic::AtomicUsize;
 
-use super::outbox::{FANOUT, IngestBytes, SimOutbox, Weighed};
+use super::outbox::{FANOUT, IngestBytes, SimOutbox, SizedMail};
 use super::random::Random;
-use super::socket::{Exchange, Socket};
+use super::socket::{RequestState, Socket};
 use crate::engine::service::{Admits, ConnId, CoreId, Ending, Work};
 use crate::limits::Limits;
 use crate::protocol::Protocol;
-use crate::protocol::simulation::machine::drain::Stage;
+use crate::protocol::simulation::machine::drain::ShutdownStage;
 use crate::protocol::simulation::socket::SimRequest;
 
 /// A connection and its core.
@@ -34,7 +34,7 @@ pub(crate) struct SimConn {
 /// An entry in a queue between cores.
 #[derive(Debug)]
 pub(in crate::protocol::simulation) enum LaneEntry<M> {
-    Mail(Weighed<M>),
+    Mail(SizedMail<M>),
     /// The sender has finished with this queue.
     End,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Core<P: Protocol> {
     pub(in crate::protocol::simulation) lanes: [Vec<VecDeque<LaneEntry<P::Mail>>>; 2],
     /// The number of end markers received on each lane.
     pub(in crate::protocol::simulation) ends: [usize; 2],
-    pub(in crate::protocol::simulation) stage: Stage,
+    pub(in crate::protocol::simulation) stage: ShutdownStage,
     free: Vec<u32>,
     generations: Vec<u32>,
     pub(crate) work: Work,
@@ -63,7 +63,7 @@ pub(crate) struct Core<P: Protocol> {
 
 impl<P: Protocol> Core<P> {
     /// Returns the state of an open connection's current request.
-    pub(in crate::protocol::simulation) fn exchange_of(&mut self, conn: ConnId) -> &mut Exchange {
+    pub(in crate::protocol::simulation) fn request_state_mut(&mut self, conn: ConnId) -> &mut RequestState {
         &mut self.out.sockets.get_mut(&conn).expect("the connection should be open").exchange
     }
 
@@ -97,7 +97,7 @@ impl<P: Protocol> Core<P> {
     }
 
     /// Returns whether the core is idle and also has no unsent output or unread input.
-    fn is_at_rest(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         let is_unread = |conn: &ConnId, socket: &Socket| {
             socket.has_unread(self.blocks_input_of(*conn, socket)) && !socket.is_closing()
         };
@@ -115,7 +115,7 @@ pub(crate) trait BackgroundThread<M> {
     fn has_work(&self) -> bool;
 }
 
-pub(crate) struct Machine<P: Protocol> {
+pub(crate) struct SimEngine<P: Protocol> {
     pub(crate) cores: Vec<Core<P>>,
     pub(in crate::protocol::simulation) ingest_bytes: IngestBytes,
     pub(in crate::protocol::simulation) ingest_bytes_max: usize,
@@ -126,7 +126,7 @@ pub(crate) struct Machine<P: Protocol> {
     moved: BTreeMap<SimConn, SimConn>,
 }
 
-impl<P: Protocol> Machine<P> {
+impl<P: Protocol> SimEngine<P> {
     pub(crate) fn new(cores: usize, limits: &Limits, invariants: fn(&P), protocol: impl Fn(CoreId) -> P) -> Self {
         let ingest_bytes: IngestBytes = (0..cores).map(|_| AtomicUsize::new(0)).collect();
         let core = |index: usize| {
@@ -137,7 +137,7 @@ impl<P: Protocol> Machine<P> {
                 out: SimOutbox::new(id, limits.clone(), IngestBytes::clone(&ingest_bytes)),
                 lanes: [lane(), lane()],
                 ends: [0, 0],
-                stage: Stage::Serve,
+                stage: ShutdownStage::Serve,
                 free: Vec::new(),
                 generations: Vec::new(),
                 work: Work::Idle,
@@ -163,93 +163,93 @@ impl<P: Protocol> Machine<P> {
         let mut socket = Socket::new();
         socket.requests.push_back(ask);
         let at = SimConn { core, conn: self.cores[core].add_socket(socket) };
-        self.take_input(at);
+        self.deliver_next_input(at);
         at
     }
 
     pub(crate) fn socket(&mut self, at: SimConn) -> Option<&mut Socket> {
-        let at = self.current(at);
+        let at = self.current_location(at);
         self.cores[at.core].out.sockets.get_mut(&at.conn)
     }
 
     /// Closes a connection, as the peer unless it was already closing. Returns the bytes that the peer had received.
     pub(crate) fn disconnect(&mut self, at: SimConn) -> Vec<u8> {
-        let at = self.current(at);
-        self.move_in(at);
+        let at = self.current_location(at);
+        self.complete_move(at);
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.get_mut(&at.conn) else { return Vec::new() };
-        socket.end(Ending::Peer);
+        socket.begin_close(Ending::Peer);
         self.report_closing(at.core);
         let node = &mut self.cores[at.core];
         let Some(socket) = node.remove_socket(at.conn) else { return Vec::new() };
         node.protocol.on_gone(&mut node.out, at.conn, socket.ending.unwrap_or(Ending::Peer));
-        self.dispatch(at.core);
+        self.dispatch_outgoing(at.core);
         socket.received
     }
 
     /// Starts closing a connection from the peer's side.
     pub(crate) fn hang_up(&mut self, at: SimConn) {
-        let at = self.current(at);
-        self.move_in(at);
+        let at = self.current_location(at);
+        self.complete_move(at);
         if let Some(socket) = self.socket(at) {
-            socket.end(Ending::Peer);
+            socket.begin_close(Ending::Peer);
             self.cores[at.core].work = Work::Left;
         }
     }
 
     /// Reports that all write queues together exceed their limit, and that this connection's is the largest.
-    pub(crate) fn overflow(&mut self, at: SimConn) {
+    pub(crate) fn report_queue_overflow(&mut self, at: SimConn) {
         let node = &mut self.cores[at.core];
         node.protocol.on_overflow(&mut node.out, at.conn);
         node.work = Work::Left;
         if let Some(socket) = node.out.sockets.get_mut(&at.conn).filter(|socket| !socket.is_closing()) {
-            socket.cut();
-            socket.end(Ending::SlowConsumer);
+            socket.discard_unsent();
+            socket.begin_close(Ending::SlowConsumer);
         }
     }
 
     /// Runs one event loop iteration, with a random amount of input and messages.
-    pub(crate) fn turn(&mut self, core: usize, random: &mut Random) {
-        self.iterate(core, random, FlushOrder::Complete);
+    pub(crate) fn run_iteration(&mut self, core: usize, random: &mut Random) {
+        self.run_iteration_with_flush_order(core, random, FlushOrder::Complete);
     }
 
-    /// Like [`Self::turn`], but sometimes with a flush that writes only some connections.
-    pub(crate) fn turn_under_load(&mut self, core: usize, random: &mut Random) {
+    /// Like [`Self::run_iteration`], but sometimes with a flush that writes only some connections.
+    pub(crate) fn run_iteration_under_load(&mut self, core: usize, random: &mut Random) {
         let order = if random.chance(1, 3) { FlushOrder::Shared } else { FlushOrder::Complete };
-        self.iterate(core, random, order);
+        self.run_iteration_with_flush_order(core, random, order);
     }
 
-    fn iterate(&mut self, core: usize, random: &mut Random, order: FlushOrder) {
+    fn run_iteration_with_flush_order(&mut self, core: usize, random: &mut Random, order: FlushOrder) {
         let answers = self.background.as_ref().map(|thread| thread.borrow_mut().step(random));
         for (to, mail) in answers.into_iter().flatten() {
-            self.post(usize::from(to.0), FANOUT, mail);
+            self.post_from_background(usize::from(to.0), FANOUT, mail);
         }
-        let admits = self.cores.iter().map(|core| core.out.own_admits()).min();
+        let admits = self.cores.iter().map(|core| core.out.local_backpressure()).min();
         let node = &mut self.cores[core];
         node.out.admits = node.out.admits.min(admits.unwrap_or(Admits::Everything));
-        node.out.pass(random.below(20));
+        node.out.advance_time(random.below(20));
         node.out.saw_backpressure.set(false);
-        self.move_some_in(core, random);
+        self.complete_some_moves(core, random);
         self.fire_timers(core, random);
         for conn in self.conns(core) {
             for _ in 0..random.below(6) {
-                if !self.take_input(SimConn { core, conn }) {
+                if !self.deliver_next_input(SimConn { core, conn }) {
                     break;
                 }
             }
         }
         self.report_closing(core);
-        self.dispatch(core);
-        self.take_mail(core, random);
+        self.dispatch_outgoing(core);
+        self.deliver_mail(core, random);
         for _ in 0..=random.below(2) {
             let node = &mut self.cores[core];
             node.work = node.protocol.on_turn(&mut node.out);
-            self.dispatch(core);
+            self.dispatch_outgoing(core);
         }
         self.flush(core, random, order);
         self.report_closing(core);
-        self.dispatch(core);
-        self.cores[core].out.end_turn(random.chance(1, 3));
+        self.dispatch_outgoing(core);
+        self.cores[core].out.end_iteration(random.chance(1, 3));
     }
 
     /// Runs an iteration of every core that handles only messages, and so costs nothing per socket. Returns whether
@@ -258,25 +258,25 @@ impl<P: Protocol> Machine<P> {
         let has_mail = |core: &Core<P>| core.lanes.iter().flatten().any(|lane| !lane.is_empty());
         for core in 0..self.cores.len() {
             while has_mail(&self.cores[core]) {
-                self.take_mail(core, random);
+                self.deliver_mail(core, random);
             }
             let node = &mut self.cores[core];
             node.work = node.protocol.on_turn(&mut node.out);
-            node.out.end_turn(true);
-            self.dispatch(core);
+            node.out.end_iteration(true);
+            self.dispatch_outgoing(core);
         }
         self.cores.iter().any(|core| core.work == Work::Left || has_mail(core))
     }
 
     /// Advances an idle core's clock to its next timer, if any. Then runs an iteration, as after every poll.
-    pub(crate) fn sleep(&mut self, core: usize, random: &mut Random) {
+    pub(crate) fn sleep_until_next_timer(&mut self, core: usize, random: &mut Random) {
         let node = &mut self.cores[core];
         let alarms = node.out.sockets.values().filter_map(|socket| socket.alarm);
         let due = alarms.chain(node.protocol.next_deadline()).min();
         if let (Some(due), true) = (due, node.is_idle()) {
-            node.out.pass(due.0.saturating_sub(node.out.now.0));
+            node.out.advance_time(due.0.saturating_sub(node.out.now.0));
         }
-        self.turn(core, random);
+        self.run_iteration(core, random);
     }
 
     fn conns(&self, core: usize) -> Vec<ConnId> {
@@ -349,17 +349,17 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Lifts all backpressure, and runs the cores until no work remains.
-    pub(crate) fn rest(&mut self, random: &mut Random) {
+    pub(crate) fn run_until_idle(&mut self, random: &mut Random) {
         for _ in 0..5_000 {
             for core in 0..self.cores.len() {
                 let out = &mut self.cores[core].out;
                 (out.admits, out.ingest_room) = (Admits::Everything, Admits::Everything);
                 out.sockets.values_mut().for_each(|socket| socket.window = usize::MAX);
-                self.turn(core, random);
+                self.run_iteration(core, random);
             }
             self.check_invariants();
             let is_busy = self.background.as_ref().is_some_and(|thread| thread.borrow().has_work());
-            if !is_busy && self.cores.iter().all(Core::is_at_rest) {
+            if !is_busy && self.cores.iter().all(Core::is_quiescent) {
                 return;
             }
         }
@@ -368,7 +368,7 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Returns a hash of all client input and output so far, and of the order of inter-core messages.
-    pub(crate) fn trace(&self) -> u64 {
+    pub(crate) fn trace_hash(&self) -> u64 {
         let mut trace = DefaultHasher::new();
         self.cores.iter().for_each(|core| core.out.trace.finish().hash(&mut trace));
         trace.finish()

@@ -5,19 +5,19 @@
 //! Invariants: an accepted note is numbered, fanned out and confirmed even if clients disconnect meanwhile. `GET
 //! /notes/later` is answered when the deadline from `next_deadline` is due.
 
-mod world;
+mod driver;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::rules::{GROUP, LifecycleChecker, Numbered, OrderChecker};
+use super::rule_checks::{GROUP, LifecycleChecker, OrderChecker, SequencedMail};
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, HttpFault, Lane, Post, Pushed, Response, Verdict,
+    Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, HttpError, Lane, Post, Pushed, Response, Verdict,
     WebSocketClose, Work,
 };
-use crate::limits::Room;
+use crate::limits::QueueShare;
 use crate::ops::metrics;
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::simulation::outbox::{FANOUT, INGEST};
@@ -58,10 +58,10 @@ enum Note {
     Answer { number: u64, conn: ConnId },
 }
 
-type Out<'a> = &'a mut dyn Post<Numbered<Note>>;
+type Out<'a> = &'a mut dyn Post<SequencedMail<Note>>;
 
 #[derive(Debug, Default)]
-struct Notes {
+struct NotesProtocol {
     lifecycles: LifecycleChecker,
     order: OrderChecker,
     /// Each stream's next heartbeat time.
@@ -76,19 +76,19 @@ struct Notes {
     is_draining: bool,
 }
 
-impl Notes {
+impl NotesProtocol {
     fn fan_out(&mut self, out: Out<'_>, to: CoreId, note: Note) {
-        out.mail_fanout(to, self.order.number(FANOUT, to, 0, note));
+        out.mail_fanout(to, self.order.assign_sequence(FANOUT, to, 0, note));
     }
 
     /// Sends waiting notes until an owner's queue is full.
-    fn hand_over(&mut self, out: Out<'_>) -> Work {
+    fn send_waiting_notes(&mut self, out: Out<'_>) -> Work {
         while let Some((owner, note)) = self.waiting.pop_front() {
             if out.ingest_room(owner, GROUP) < Admits::Everything {
                 self.waiting.push_front((owner, note));
                 return Work::Idle;
             }
-            out.mail_ingest(owner, self.order.number(INGEST, owner, 1000, note));
+            out.mail_ingest(owner, self.order.assign_sequence(INGEST, owner, 1000, note));
         }
         Work::Idle
     }
@@ -98,7 +98,7 @@ impl Notes {
         StreamFraming::Chunked.encode(&mut chunk, text.as_bytes());
         let run = out.outbox().write_run(Lane(3), &chunk);
         for &conn in self.streams.keys() {
-            if out.outbox().push_run(conn, run, Room::Whole, 0) == Pushed::Full {
+            if out.outbox().push_run(conn, run, QueueShare::Whole, 0) == Pushed::Full {
                 let close = WebSocketClose { code: 1013, reason: "" };
                 out.outbox().cut(conn, b"", close, Ending::SlowConsumer);
             }
@@ -106,12 +106,12 @@ impl Notes {
     }
 }
 
-fn answer(status: u16, body: impl Into<Cow<'static, [u8]>>) -> Response {
+fn http_response(status: u16, body: impl Into<Cow<'static, [u8]>>) -> Response {
     Response { status, fields: Vec::new(), body: body.into(), close: false }
 }
 
-impl Protocol for Notes {
-    type Mail = Numbered<Note>;
+impl Protocol for NotesProtocol {
+    type Mail = SequencedMail<Note>;
     type Endpoint = Endpoint;
 
     fn paths(&self) -> &'static [Path<Endpoint>] {
@@ -120,7 +120,7 @@ impl Protocol for Notes {
 
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, endpoint: Endpoint, request: &Request<'_>) -> Verdict {
         assert!(!self.is_draining, "a request arrived during the drain");
-        self.lifecycles.request(conn);
+        self.lifecycles.on_request(conn);
         let now = out.out().now();
         match endpoint {
             Endpoint::Stream => {
@@ -132,13 +132,13 @@ impl Protocol for Notes {
                     heartbeat_interval: Duration::MAX,
                 };
                 out.outbox().open_event_stream(conn, open);
-                self.lifecycles.open(conn);
+                self.lifecycles.on_open(conn);
                 out.outbox().arm(conn, now.after(HEARTBEAT));
                 self.streams.insert(conn, now.after(HEARTBEAT));
                 Verdict::Later
             }
             Endpoint::Post => {
-                self.lifecycles.ask_body(conn);
+                self.lifecycles.on_body_requested(conn);
                 Verdict::ReadBody { tag: 7, bytes_max: BODY_BYTES_MAX }
             }
             Endpoint::Later => {
@@ -146,29 +146,29 @@ impl Protocol for Notes {
                 Verdict::Later
             }
             Endpoint::Show => {
-                self.lifecycles.answer(conn);
-                Verdict::Respond(answer(200, request.segment.unwrap().to_owned().into_bytes()))
+                self.lifecycles.on_response(conn);
+                Verdict::Respond(http_response(200, request.segment.unwrap().to_owned().into_bytes()))
             }
         }
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        assert_eq!(refused, Refused::Fault(HttpFault::BodyTooLarge(BODY_BYTES_MAX)));
-        answer(413, b"".as_slice())
+        assert_eq!(refused, Refused::Fault(HttpError::BodyTooLarge(BODY_BYTES_MAX)));
+        http_response(413, b"".as_slice())
     }
 
     fn health(&self, _: &mut ObjectWriter) {}
 
     fn on_body(&mut self, out: Out<'_>, conn: ConnId, tag: u32, text: Vec<u8>) {
         assert_eq!(tag, 7);
-        self.lifecycles.body(conn);
+        self.lifecycles.on_body(conn);
         self.unanswered.insert(conn);
         let owner = CoreId(u16::from(text[0]) % u16::try_from(out.out().cores()).unwrap());
         self.waiting.push_back((owner, Note::Posted { text, conn }));
     }
 
     fn on_alarm(&mut self, out: Out<'_>, conn: ConnId) {
-        self.lifecycles.input(conn);
+        self.lifecycles.on_input(conn);
         let now = out.out().now();
         let beat = self.streams.get_mut(&conn).unwrap();
         assert!(beat.is_due(now), "an alarm fired early");
@@ -183,8 +183,8 @@ impl Protocol for Notes {
         GROUP
     }
 
-    fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: Numbered<Note>) {
-        match self.order.take(from, mail) {
+    fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: SequencedMail<Note>) {
+        match self.order.check_received(from, mail) {
             Note::Posted { text, conn } => {
                 let number = self.taken;
                 self.taken += 1;
@@ -199,8 +199,8 @@ impl Protocol for Notes {
             }
             Note::Answer { number, conn } => {
                 if self.unanswered.remove(&conn) {
-                    self.lifecycles.answer(conn);
-                    out.outbox().respond(conn, answer(202, number.to_string().into_bytes()));
+                    self.lifecycles.on_response(conn);
+                    out.outbox().respond(conn, http_response(202, number.to_string().into_bytes()));
                 }
             }
         }
@@ -210,10 +210,10 @@ impl Protocol for Notes {
         let now = out.out().now();
         while let Some((_, conn)) = self.later.first().filter(|(due, _)| due.is_due(now)).copied() {
             self.later.pop_first();
-            self.lifecycles.answer(conn);
-            out.outbox().respond(conn, answer(200, b"later".as_slice()));
+            self.lifecycles.on_response(conn);
+            out.outbox().respond(conn, http_response(200, b"later".as_slice()));
         }
-        self.hand_over(out)
+        self.send_waiting_notes(out)
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
@@ -221,14 +221,14 @@ impl Protocol for Notes {
     }
 
     fn on_closing(&mut self, _: Out<'_>, conn: ConnId) {
-        self.lifecycles.closing(conn);
+        self.lifecycles.on_closing(conn);
         self.streams.remove(&conn);
         self.unanswered.remove(&conn);
         self.later.retain(|(_, other)| *other != conn);
     }
 
     fn on_gone(&mut self, _: Out<'_>, conn: ConnId, _: Ending) {
-        self.lifecycles.gone(conn);
+        self.lifecycles.on_gone(conn);
     }
 
     fn on_drain(&mut self, _: Out<'_>) {

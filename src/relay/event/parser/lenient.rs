@@ -4,9 +4,9 @@
 //! This pass runs only after the schema check has failed, so valid events do not pay for it. It records which
 //! attributes the schema does not allow, because a capture ceiling must remove them.
 
-use super::{AttributeReader, CoreAttribute, EMPTY, EventRule, REPEATED, REQUIRED, RuleFault, TEXT};
+use super::{AttributeReader, CoreAttribute, EMPTY, EventRule, REPEATED, REQUIRED, RuleViolation, TEXT};
 use crate::relay::event::grammar::{is_dotted_name, is_extension_name};
-use crate::relay::event::{Attribute, Event, Extension, ExtensionValue, Scalar, Scope, Span, loose};
+use crate::relay::event::{Attribute, Event, Extension, ExtensionValue, Scalar, Scope, Span, js_coercion};
 use crate::wire::json::{Kind, MemberSpan, Value};
 
 const TYPE_RULE: EventRule = "must be two or more words of a-z, 0-9 and _, joined by dots";
@@ -18,10 +18,10 @@ const UNMATCHABLE: ExtensionValue = ExtensionValue::Text(Span::ABSENT);
 /// Returns whether the event's attribute `name` may stay when a capture ceiling lowers the event.
 pub(in crate::relay) fn survives_lowering(event: &Event<'_>, name: &str) -> bool {
     event.meta.conforms
-        || match CoreAttribute::named(name) {
+        || match CoreAttribute::from_name(name) {
             Some(core) => event.meta.disallowed & core.bit() == 0,
             None => match event.extension(name) {
-                Some(Scalar::Text(text)) => loose::scalar_of_key(text).is_none(),
+                Some(Scalar::Text(text)) => js_coercion::decode_match_key(text).is_none(),
                 other => other.is_some(),
             },
         }
@@ -30,7 +30,7 @@ pub(in crate::relay) fn survives_lowering(event: &Event<'_>, name: &str) -> bool
 impl<'a> AttributeReader<'a> {
     /// Reads the event again from its first member.
     #[cold]
-    pub(super) fn read_leniently(&mut self, members: &[MemberSpan]) -> Result<(), RuleFault> {
+    pub(super) fn read_leniently(&mut self, members: &[MemberSpan]) -> Result<(), RuleViolation> {
         *self.meta = EMPTY;
         self.meta.conforms = false;
         self.text.clear();
@@ -38,7 +38,7 @@ impl<'a> AttributeReader<'a> {
         let mut seen = 0_u32;
         for member in members {
             let name = self.name_span(member).unwrap_or_else(|_| self.raw_span(member.name_start, member.name_end));
-            let Some(core) = CoreAttribute::named(self.resolve(name)) else {
+            let Some(core) = CoreAttribute::from_name(self.resolve(name)) else {
                 let value = self.extension_value(name, member);
                 self.extensions.push(Extension { name, value });
                 continue;
@@ -47,7 +47,7 @@ impl<'a> AttributeReader<'a> {
                 return Err((core.name().into(), REPEATED));
             }
             seen |= core.bit();
-            let read = self.core(core, member).or_else(|rule| self.tolerate(core, member, rule));
+            let read = self.read_core_attribute(core, member).or_else(|rule| self.accept_leniently(core, member, rule));
             read.map_err(|rule| (core.name().into(), rule))?;
         }
         if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit() == 0) {
@@ -64,12 +64,12 @@ impl<'a> AttributeReader<'a> {
             }
             _ => {}
         }
-        self.scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
+        self.check_scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
     }
 
     /// Accepts a value that broke `rule` of the schema, if the reference relay accepts it.
-    fn tolerate(&mut self, core: CoreAttribute, member: &MemberSpan, rule: EventRule) -> Result<(), EventRule> {
-        let value = self.value_of(member);
+    fn accept_leniently(&mut self, core: CoreAttribute, member: &MemberSpan, rule: EventRule) -> Result<(), EventRule> {
+        let value = self.member_value(member);
         let is_text = value.raw_string().is_some_and(|text| !text.is_empty());
         let ordinal = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
         match core {
@@ -85,13 +85,15 @@ impl<'a> AttributeReader<'a> {
             CoreAttribute::Time => {}
             CoreAttribute::Text(Attribute::Session) if value.kind != Kind::String => return Err("must be a string"),
             CoreAttribute::Text(attribute) => {
-                self.meta.attributes[attribute as usize] = self.match_text(member);
+                self.meta.attributes[attribute as usize] = self.text_for_filters(member);
                 if !is_text && attribute != Attribute::Session {
                     self.meta.disallowed |= core.bit();
                 }
             }
-            CoreAttribute::Seq => self.meta.seq = Some(ordinal(loose::whole_number(value.text)).ok_or(SEQ_RULE)?),
-            CoreAttribute::Epoch => match ordinal(value.floor()) {
+            CoreAttribute::Seq => {
+                self.meta.seq = Some(ordinal(js_coercion::parse_whole_number(value.text)).ok_or(SEQ_RULE)?)
+            }
+            CoreAttribute::Epoch => match ordinal(value.to_i64_floor()) {
                 Some(epoch) => self.meta.epoch = epoch,
                 None => self.meta.disallowed |= core.bit(),
             },
@@ -104,22 +106,22 @@ impl<'a> AttributeReader<'a> {
         if !is_extension_name(self.resolve(name)) {
             return UNMATCHABLE;
         }
-        match (member.kind, loose::whole_number(self.value_of(member).text)) {
+        match (member.kind, js_coercion::parse_whole_number(self.member_value(member).text)) {
             (Kind::True | Kind::False, _) => ExtensionValue::Boolean(member.kind == Kind::True),
             (_, Some(integer)) => ExtensionValue::Integer(integer),
-            (_, None) => ExtensionValue::Text(self.match_text(member)),
+            (_, None) => ExtensionValue::Text(self.text_for_filters(member)),
         }
     }
 
     /// Returns the text by which filters match the member's value. Null, objects and arrays count as absent.
-    fn match_text(&mut self, member: &MemberSpan) -> Span {
+    fn text_for_filters(&mut self, member: &MemberSpan) -> Span {
         match member.kind {
             Kind::String => {
                 let spelling = self.raw_span(member.value_start + 1, member.value_end - 1);
-                self.string(member, TEXT).unwrap_or(spelling)
+                self.read_string(member, TEXT).unwrap_or(spelling)
             }
             Kind::Number | Kind::True | Kind::False => {
-                let (start, key) = (self.text.len(), loose::match_key(self.value_of(member).text));
+                let (start, key) = (self.text.len(), js_coercion::encode_match_key(self.member_value(member).text));
                 self.text.push_str(&key);
                 Span { start: start as u32, len: key.len() as u32, unescaped: true }
             }
@@ -127,8 +129,8 @@ impl<'a> AttributeReader<'a> {
         }
     }
 
-    fn value_of(&self, member: &MemberSpan) -> Value<'a> {
+    fn member_value(&self, member: &MemberSpan) -> Value<'a> {
         let span = self.raw_span(member.value_start, member.value_end);
-        Value { kind: member.kind, text: span.of(self.raw, ""), start: span.start as usize }
+        Value { kind: member.kind, text: span.resolve(self.raw, ""), start: span.start as usize }
     }
 }

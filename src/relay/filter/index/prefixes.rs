@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::base::buckets::{Bucket, Buckets, Change};
+use crate::base::buckets::{Bucket, Buckets, RefCountChange};
 use crate::base::footprint;
 
 /// The length of a prefix in bytes, and its last byte.
@@ -27,32 +27,32 @@ impl<T> Default for SessionPrefixes<T> {
 impl<T: Copy + Ord> SessionPrefixes<T> {
     /// Returns the bytes that one prefix with one target takes, without its text.
     pub(super) const fn entry_footprint() -> usize {
-        Buckets::<Arc<str>, T>::entry_footprint() + footprint::item::<(PrefixShape, u32)>()
+        Buckets::<Arc<str>, T>::entry_footprint() + footprint::collection_item_bytes::<(PrefixShape, u32)>()
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.shapes.is_empty()
     }
 
-    pub(super) fn change(&mut self, prefix: &Arc<str>, target: T, change: Change) {
+    pub(super) fn insert_or_remove(&mut self, prefix: &Arc<str>, target: T, change: RefCountChange) {
         // Removing an absent entry must not decrement the count of a shape that another prefix has.
-        if change == Change::Remove {
+        if change == RefCountChange::Remove {
             let mut is_indexed = false;
-            self.targets.each(prefix, &mut |entered| is_indexed |= entered == target);
+            self.targets.for_each_target(prefix, &mut |entered| is_indexed |= entered == target);
             if !is_indexed {
                 return;
             }
         }
-        self.targets.change(prefix, target, change);
-        self.shapes.change((prefix.len(), prefix.bytes().next_back()), change);
+        self.targets.update_ref_count(prefix, target, change);
+        self.shapes.update_ref_count((prefix.len(), prefix.bytes().next_back()), change);
     }
 
     /// Calls `found` with every target under a prefix of `name`.
     #[inline(never)]
-    pub(super) fn each_prefix_of(&self, name: &str, found: &mut impl FnMut(T)) {
-        self.shapes.each(&mut |(length, last)| {
+    pub(super) fn for_each_matching_target(&self, name: &str, found: &mut impl FnMut(T)) {
+        self.shapes.for_each_target(&mut |(length, last)| {
             if let Some(start) = name.get(..length).filter(|start| start.bytes().next_back() == last) {
-                self.targets.each(start, found);
+                self.targets.for_each_target(start, found);
             }
         });
     }
@@ -72,16 +72,16 @@ mod tests {
         ) {
             let mut table = SessionPrefixes::default();
             for (target, prefix) in prefixes.iter().enumerate() {
-                table.change(&prefix.as_str().into(), target, Change::Insert);
-                table.change(&prefix.as_str().into(), usize::MAX, Change::Remove);
+                table.insert_or_remove(&prefix.as_str().into(), target, RefCountChange::Insert);
+                table.insert_or_remove(&prefix.as_str().into(), usize::MAX, RefCountChange::Remove);
             }
             let mut found = Vec::new();
-            table.each_prefix_of(&name, &mut |target| found.push(target));
+            table.for_each_matching_target(&name, &mut |target| found.push(target));
             found.sort_unstable();
             let expected = (0..prefixes.len()).filter(|target| name.starts_with(&prefixes[*target]));
             prop_assert_eq!(found, expected.collect::<Vec<_>>());
             for (target, prefix) in prefixes.iter().enumerate() {
-                table.change(&prefix.as_str().into(), target, Change::Remove);
+                table.insert_or_remove(&prefix.as_str().into(), target, RefCountChange::Remove);
             }
             prop_assert!(table.is_empty());
         }

@@ -3,24 +3,24 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::relay::event::testing::{parsed, with_event};
-use crate::relay::filter::tests::{events, filters};
+use crate::relay::event::testing::{with_event, with_parsed_event};
+use crate::relay::filter::tests::{arbitrary_events, arbitrary_filters};
 
-fn filter(text: &str) -> Filter {
+fn parse_filter(text: &str) -> Filter {
     Filter::parse(text.as_bytes(), 100_000).unwrap()
 }
 
-fn found<T: Copy + Ord>(index: &Index<T>, members: &str) -> Vec<T> {
+fn find_candidates<T: Copy + Ord>(index: &Index<T>, members: &str) -> Vec<T> {
     let mut targets = Vec::new();
     with_event(members, |event| index.candidates(&event, &mut |target| targets.push(target)));
     targets.sort_unstable();
     targets
 }
 
-fn index_of(filters: &[&str]) -> Index<usize> {
+fn build_index(filters: &[&str]) -> Index<usize> {
     let mut index = Index::default();
     for (target, text) in filters.iter().enumerate() {
-        index.insert(&filter(text), target);
+        index.insert(&parse_filter(text), target);
     }
     index
 }
@@ -30,7 +30,7 @@ const EVENT: &str = r#""type":"tool.a.b","session":"s","seq":1,"agent":"a","run"
 #[test]
 fn filters_are_indexed_by_their_most_selective_attribute() {
     // Each filter matches the event only in its most selective attribute, or only in the others.
-    let index = index_of(&[
+    let index = build_index(&[
         r#"{"session":"s","agent":"no","type":"no.*"}"#,
         r#"{"session":"no","agent":"a","type":"tool.*"}"#,
         r#"{"agent":"a","tenant":"no","type":"no.a"}"#,
@@ -41,12 +41,12 @@ fn filters_are_indexed_by_their_most_selective_attribute() {
         r#"{"type":"tool.a.b","severity":"error"}"#,
         r#"{"epoch":7}"#,
     ]);
-    assert_eq!(found(&index, EVENT), [0, 2, 4, 5, 7, 8]);
+    assert_eq!(find_candidates(&index, EVENT), [0, 2, 4, 5, 7, 8]);
 }
 
 #[test]
 fn any_of_filters_are_indexed_under_each_value_and_found_once() {
-    let index = index_of(&[
+    let index = build_index(&[
         r#"{"session":["a","s","b"]}"#,
         r#"{"tenant":["y","x",1]}"#,
         r#"{"n":["5",5,true]}"#,
@@ -54,12 +54,12 @@ fn any_of_filters_are_indexed_under_each_value_and_found_once() {
         r#"{"type":["run.a","tool.a.b"]}"#,
         r#"{"n":["5",true]}"#,
     ]);
-    assert_eq!(found(&index, EVENT), [0, 1, 2, 3, 4]);
+    assert_eq!(find_candidates(&index, EVENT), [0, 1, 2, 3, 4]);
 }
 
 #[test]
-fn all_prefixes_of_a_type_are_found_past_their_neighbours() {
-    let index = index_of(&[
+fn all_prefixes_of_a_type_are_found_among_similar_prefixes() {
+    let index = build_index(&[
         r#"{"type":"tool.*"}"#,
         r#"{"type":"tool.a.*"}"#,
         r#"{"type":"tool.a.b.*"}"#,
@@ -71,23 +71,23 @@ fn all_prefixes_of_a_type_are_found_past_their_neighbours() {
         r#"{"type":"a.*"}"#,
         r#"{"type":"z.*"}"#,
     ]);
-    assert_eq!(found(&index, EVENT), [0, 1]);
-    assert_eq!(found(&index, r#""type":"tool.a.b.c","session":"s","seq":1"#), [0, 1, 2]);
-    assert_eq!(found(&index, r#""type":"tool.b","session":"s","seq":1"#), [0]);
-    assert_eq!(found(&index, r#""type":"agent.idle""#), [0; 0]);
+    assert_eq!(find_candidates(&index, EVENT), [0, 1]);
+    assert_eq!(find_candidates(&index, r#""type":"tool.a.b.c","session":"s","seq":1"#), [0, 1, 2]);
+    assert_eq!(find_candidates(&index, r#""type":"tool.b","session":"s","seq":1"#), [0]);
+    assert_eq!(find_candidates(&index, r#""type":"agent.idle""#), [0; 0]);
 }
 
 #[test]
 fn prefix_lookup_handles_a_type_of_a_million_tokens() {
-    let mut index = index_of(&[r#"{"type":"tool.*"}"#, r#"{"type":"tool.a.a.a.*"}"#, r#"{"type":"tool.a.b.*"}"#]);
-    index.insert(&filter(&format!(r#"{{"type":"tool.{}b.*"}}"#, "a.".repeat(100_000))), 9);
+    let mut index = build_index(&[r#"{"type":"tool.*"}"#, r#"{"type":"tool.a.a.a.*"}"#, r#"{"type":"tool.a.b.*"}"#]);
+    index.insert(&parse_filter(&format!(r#"{{"type":"tool.{}b.*"}}"#, "a.".repeat(100_000))), 9);
     let long = format!(r#""type":"tool{}","session":"s","seq":1"#, ".a".repeat(1_000_000));
-    assert_eq!(found(&index, &long), [0, 1]);
+    assert_eq!(find_candidates(&index, &long), [0, 1]);
 }
 
 #[test]
 fn unsatisfiable_filters_are_not_indexed() {
-    assert!(index_of(&[r#"{"session":5}"#, r#"{"severity":"fatal"}"#]).is_empty());
+    assert!(build_index(&[r#"{"session":5}"#, r#"{"severity":"fatal"}"#]).is_empty());
 }
 
 #[test]
@@ -95,34 +95,38 @@ fn only_the_grants_whose_prefix_matches_are_candidates() {
     let restricted = |team: usize| {
         let text = format!(r#"[{{"session":["team-{team}/*","lobby-{team}"]}}]"#);
         let grants = GrantList::parse_filters(crate::wire::json::scan(text.as_bytes()).unwrap().root).unwrap();
-        let mut filter = filter(r#"{"type":"tool.*"}"#);
+        let mut filter = parse_filter(r#"{"type":"tool.*"}"#);
         grants.restrict(&mut filter, &mut crate::relay::event::Capture::Full);
         filter
     };
     let mut index = Index::default();
     (0..1000).for_each(|team| index.insert(&restricted(team), team));
     for (session, expected) in [("team-7/a", &[7][..]), ("team-70/", &[70]), ("lobby-7", &[7]), ("team-7", &[])] {
-        assert_eq!(found(&index, &format!(r#""type":"tool.a","session":"{session}","seq":1"#)), expected);
+        assert_eq!(find_candidates(&index, &format!(r#""type":"tool.a","session":"{session}","seq":1"#)), expected);
     }
     (0..1000).for_each(|team| index.remove(&restricted(team), team));
     assert!(index.is_empty());
 }
 
 #[test]
-fn insertions_are_counted() {
+fn filter_inserted_twice_stays_until_removed_twice() {
     let mut index = Index::default();
-    let (tool, all) = (filter(r#"{"type":["tool.*","run.a"]}"#), filter("{}"));
+    let (tool, all) = (parse_filter(r#"{"type":["tool.*","run.a"]}"#), parse_filter("{}"));
     index.insert(&tool, 1);
     index.insert(&tool, 1);
     index.insert(&all, 1);
-    assert_eq!(found(&index, EVENT), [1, 1], "expected one match by prefix and one among the unfiltered entries");
+    assert_eq!(
+        find_candidates(&index, EVENT),
+        [1, 1],
+        "expected one match by prefix and one among the unfiltered entries"
+    );
     index.remove(&tool, 1);
-    assert_eq!(found(&index, EVENT), [1, 1]);
+    assert_eq!(find_candidates(&index, EVENT), [1, 1]);
     index.remove(&tool, 1);
-    assert_eq!(found(&index, EVENT), [1]);
+    assert_eq!(find_candidates(&index, EVENT), [1]);
     index.remove(&tool, 1);
     index.remove(&all, 2);
-    assert_eq!(found(&index, EVENT), [1], "removing a missing entry should change nothing");
+    assert_eq!(find_candidates(&index, EVENT), [1], "removing a missing entry should change nothing");
     index.remove(&all, 1);
     assert!(index.is_empty());
 }
@@ -130,7 +134,7 @@ fn insertions_are_counted() {
 #[test]
 fn removing_all_filters_frees_the_index() {
     let mut index = Index::default();
-    let filters: Vec<Filter> = (0..10_000).map(|n| filter(&format!(r#"{{"session":"s{n}"}}"#))).collect();
+    let filters: Vec<Filter> = (0..10_000).map(|n| parse_filter(&format!(r#"{{"session":"s{n}"}}"#))).collect();
     for (target, filter) in filters.iter().enumerate() {
         index.insert(filter, target);
         index.insert(&Filter::everything(), target);
@@ -147,11 +151,11 @@ fn removing_all_filters_frees_the_index() {
 proptest! {
     #[test]
     fn every_matching_filter_is_a_candidate_exactly_once(
-        entered in prop::collection::vec(filters(), 0..12),
+        entered in prop::collection::vec(arbitrary_filters(), 0..12),
         gone in prop::collection::vec(any::<bool>(), 12),
-        event in events(),
+        event in arbitrary_events(),
     ) {
-        let filters: Vec<Filter> = entered.iter().map(|text| filter(&text.to_string())).collect();
+        let filters: Vec<Filter> = entered.iter().map(|text| parse_filter(&text.to_string())).collect();
         let mut index = Index::default();
         for (target, filter) in filters.iter().enumerate() {
             index.insert(filter, target);
@@ -159,7 +163,7 @@ proptest! {
         for (target, filter) in filters.iter().enumerate().filter(|(target, _)| gone[*target]) {
             index.remove(filter, target);
         }
-        parsed(event.to_string().as_bytes(), |event| {
+        with_parsed_event(event.to_string().as_bytes(), |event| {
             let mut targets = Vec::new();
             index.candidates(&event, &mut |target: usize| targets.push(target));
             targets.sort_unstable();

@@ -6,13 +6,13 @@ use super::{AGENTS, WITNESS, World, disconnect_client};
 use crate::engine::service::Work;
 use crate::protocol::Protocol;
 use crate::protocol::simulation::machine::SimConn;
-use crate::protocol::simulation::socket::Kind;
 use crate::protocol::simulation::socket::SimRequest;
-use crate::relay::simulation::client::{Client, Item, ModelFilter, Start, Sub};
-use crate::relay::simulation::query;
+use crate::protocol::simulation::socket::SocketKind;
+use crate::relay::simulation::client::{Client, ModelFilter, ModelStart, ModelSubscription, ReceivedItem};
+use crate::relay::simulation::percent_encode;
 
 impl World {
-    pub(super) fn want(&mut self) -> ModelFilter {
+    pub(super) fn random_filter(&mut self) -> ModelFilter {
         match self.random.below(8) {
             0..=2 => ModelFilter::Everything,
             3 => ModelFilter::Agent(self.random.below(AGENTS)),
@@ -22,10 +22,10 @@ impl World {
         }
     }
 
-    pub(super) fn start(&mut self) -> Start {
+    pub(super) fn random_start(&mut self) -> ModelStart {
         match self.random.below(4) {
-            0 | 1 => Start::Now,
-            2 => Start::All,
+            0 | 1 => ModelStart::Now,
+            2 => ModelStart::All,
             _ => {
                 let mut asked = Vec::new();
                 for session in 0..self.sessions.len() {
@@ -36,20 +36,20 @@ impl World {
                         asked.push((session, self.random.pick(&[0, 3, first - 1, first, (first + next) / 2])));
                     }
                 }
-                Start::Positions(asked)
+                ModelStart::Positions(asked)
             }
         }
     }
 
-    pub(super) fn core(&mut self) -> usize {
+    pub(super) fn random_core(&mut self) -> usize {
         self.random.index(self.machine.cores.len())
     }
 
-    pub(super) fn connect_stream(&mut self) {
+    pub(super) fn connect_random_stream(&mut self) {
         if self.clients.iter().filter(|client| client.alive).count() > 12 {
             return;
         }
-        let (core, want, start) = (self.core(), self.want(), self.start());
+        let (core, want, start) = (self.random_core(), self.random_filter(), self.random_start());
         let live = !self.random.chance(1, 4);
         self.open_stream(core, want, start, live);
     }
@@ -58,44 +58,52 @@ impl World {
         &mut self,
         core: usize,
         want: ModelFilter,
-        start: Start,
+        start: ModelStart,
         live: bool,
     ) -> usize {
         let from = match &start {
-            Start::Now => String::new(),
-            Start::All => "all".to_owned(),
-            Start::Positions(asked) => query(&positions(asked)),
+            ModelStart::Now => String::new(),
+            ModelStart::All => "all".to_owned(),
+            ModelStart::Positions(asked) => percent_encode(&positions_json(asked)),
         };
-        let (filter, live_is) = (query(&want.json()), u8::from(live));
+        let (filter, live_is) = (percent_encode(&want.json()), u8::from(live));
         let line = format!("GET /stream?filter={filter}&from={from}&live={live_is}");
         let at = self.machine.connect(core, SimRequest::new(&line, ""));
         let mut client = Client::new(at, false);
-        client.subs.push(Sub { id: String::new(), want, start, live, asked: self.step, answered: None, ended: false });
+        client.subs.push(ModelSubscription {
+            id: String::new(),
+            want,
+            start,
+            live,
+            asked: self.step,
+            answered: None,
+            ended: false,
+        });
         self.clients.push(client);
         self.clients.len() - 1
     }
 
-    pub(super) fn connect_party(&mut self) {
+    pub(super) fn connect_websocket(&mut self) {
         if self.clients.iter().filter(|client| client.alive).count() > 12 {
             return;
         }
-        let core = self.core();
+        let core = self.random_core();
         let at = self.machine.connect(core, SimRequest::upgrade("/socket"));
         self.clients.push(Client::new(at, true));
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"},"capabilities":{"control":{"accepts":["control.cancel"]}}}"#;
         self.send(self.clients.len() - 1, hello);
     }
 
-    pub(super) fn subscribe(&mut self) {
-        let parties = self.parties();
+    pub(super) fn subscribe_random_client(&mut self) {
+        let parties = self.websocket_clients();
         if parties.is_empty() {
             return;
         }
-        let (party, want, start) = (self.random.pick(&parties), self.want(), self.start());
-        self.ask(party, want, start);
+        let (party, want, start) = (self.random.pick(&parties), self.random_filter(), self.random_start());
+        self.send_subscribe(party, want, start);
     }
 
-    pub(super) fn ask(&mut self, party: usize, want: ModelFilter, start: Start) {
+    pub(super) fn send_subscribe(&mut self, party: usize, want: ModelFilter, start: ModelStart) {
         if !self.is_open(party) || self.clients[party].subs.len() > 4 {
             return;
         }
@@ -104,17 +112,17 @@ impl World {
         let id = format!("sub{}", client.next_sub);
         client.next_sub += 1;
         let from = match &start {
-            Start::Now => String::new(),
-            Start::All => r#","from":"all""#.into(),
-            Start::Positions(asked) => format!(r#","from":{}"#, positions(asked)),
+            ModelStart::Now => String::new(),
+            ModelStart::All => r#","from":"all""#.into(),
+            ModelStart::Positions(asked) => format!(r#","from":{}"#, positions_json(asked)),
         };
         let text = format!(r#"{{"type":"subscribe","id":"{id}","filter":{}{from}}}"#, want.json());
-        client.subs.push(Sub { id, want, start, live: true, asked: step, answered: None, ended: false });
+        client.subs.push(ModelSubscription { id, want, start, live: true, asked: step, answered: None, ended: false });
         self.send(party, &text);
     }
 
     pub(super) fn unsubscribe(&mut self) {
-        let parties = self.parties();
+        let parties = self.websocket_clients();
         if parties.is_empty() {
             return;
         }
@@ -129,8 +137,8 @@ impl World {
         self.send(party, &text);
     }
 
-    pub(super) fn roster(&mut self) {
-        let parties = self.parties();
+    pub(super) fn send_roster_or_ping(&mut self) {
+        let parties = self.websocket_clients();
         if !parties.is_empty() {
             let party = self.random.pick(&parties);
             let text = self.random.pick(&[r#"{"type":"roster","id":"r"}"#, r#"{"type":"ping","t":1}"#]);
@@ -138,7 +146,7 @@ impl World {
         }
     }
 
-    pub(super) fn cut(&mut self) {
+    pub(super) fn disconnect_random_client(&mut self) {
         let alive: Vec<usize> = (1..self.clients.len()).filter(|index| self.clients[*index].alive).collect();
         if !alive.is_empty() {
             let index = self.random.pick(&alive);
@@ -147,7 +155,7 @@ impl World {
     }
 
     /// Reconnects a client from the positions in its `closing` frame, or else from the last events that it saw.
-    pub(super) fn resume(&mut self) {
+    pub(super) fn resume_client(&mut self) {
         let gone: Vec<usize> = (1..self.clients.len())
             .filter(|index| {
                 let client = &self.clients[*index];
@@ -160,13 +168,15 @@ impl World {
         let index = self.random.pick(&gone);
         let mut seen: Vec<(usize, u64)> = Vec::new();
         let closing = self.clients[index].log.iter().find_map(|item| match item {
-            Item::Closing(delivered) => Some(delivered.iter().map(|(_, session, seq)| (*session, *seq)).collect()),
+            ReceivedItem::Closing(delivered) => {
+                Some(delivered.iter().map(|(_, session, seq)| (*session, *seq)).collect())
+            }
             _ => None,
         });
         match closing {
             Some(delivered) => seen = delivered,
             None => {
-                for event in self.clients[index].events() {
+                for event in self.clients[index].received_events() {
                     if let (Some(session), Some(seq)) = (self.sent[event].session, self.sent[event].seq) {
                         seen.retain(|(other, _)| *other != session);
                         seen.push((session, seq));
@@ -174,17 +184,17 @@ impl World {
                 }
             }
         }
-        let (core, want) = (self.core(), self.clients[index].subs[0].want);
+        let (core, want) = (self.random_core(), self.clients[index].subs[0].want);
         if self.random.chance(1, 2) {
-            self.open_stream(core, want, Start::Positions(seen), true);
+            self.open_stream(core, want, ModelStart::Positions(seen), true);
         } else {
-            self.connect_party();
+            self.connect_websocket();
             let party = self.clients.len() - 1;
-            self.ask(party, want, Start::Positions(seen));
+            self.send_subscribe(party, want, ModelStart::Positions(seen));
         }
     }
 
-    pub(super) fn move_window(&mut self) {
+    pub(super) fn resize_random_socket_window(&mut self) {
         let alive: Vec<usize> = (1..self.clients.len()).filter(|index| self.clients[*index].alive).collect();
         if alive.is_empty() {
             return;
@@ -201,17 +211,17 @@ impl World {
     }
 
     /// Simulates exceeding the budget of all write queues, which disconnects the client with the largest queue.
-    pub(super) fn overflow(&mut self) {
-        let core = self.core();
+    pub(super) fn overflow_write_queues(&mut self) {
+        let core = self.random_core();
         let witness = self.clients[WITNESS].at;
         let node = &self.machine.cores[core];
         let queued = node.out.sockets.iter().filter(|(conn, socket)| {
-            socket.queued > 0 && socket.kind != Kind::Http && SimConn { core, conn: **conn } != witness
+            socket.queued > 0 && socket.kind != SocketKind::Http && SimConn { core, conn: **conn } != witness
         });
         if let Some((&conn, _)) = queued.max_by_key(|(_, socket)| socket.queued)
             && self.random.chance(1, 3)
         {
-            self.machine.overflow(SimConn { core, conn });
+            self.machine.report_queue_overflow(SimConn { core, conn });
         }
     }
 
@@ -221,9 +231,9 @@ impl World {
         for node in &mut self.machine.cores {
             while node.protocol.on_goodbye(&mut node.out) == Work::Left {}
         }
-        self.rest();
+        self.run_until_idle();
         for (index, client) in self.clients.iter().enumerate() {
-            self.check_closing(index, client);
+            self.check_closing_frame(index, client);
         }
     }
 
@@ -234,21 +244,25 @@ impl World {
         if let Some(at) = self.kept_alive.take() {
             self.machine.disconnect(at);
         }
-        self.machine.rest(&mut self.random);
+        self.machine.run_until_idle(&mut self.random);
     }
 
     /// Returns the buffered events, read through a stream with `live=0`.
-    pub(in crate::relay::simulation) fn held(&mut self) -> HashSet<usize> {
-        let core = self.core();
-        let index = self.open_stream(core, ModelFilter::Everything, Start::Now, false);
+    pub(in crate::relay::simulation) fn buffered_events(&mut self) -> HashSet<usize> {
+        let core = self.random_core();
+        let index = self.open_stream(core, ModelFilter::Everything, ModelStart::Now, false);
         self.machine.socket(self.clients[index].at).unwrap().unbounded = true;
-        self.rest();
-        assert_eq!(self.clients[index].log.last(), Some(&Item::Complete), "a subscription with live=0 should complete");
-        self.clients[index].events().collect()
+        self.run_until_idle();
+        assert_eq!(
+            self.clients[index].log.last(),
+            Some(&ReceivedItem::Complete),
+            "a subscription with live=0 should complete"
+        );
+        self.clients[index].received_events().collect()
     }
 }
 
-fn positions(asked: &[(usize, u64)]) -> String {
+fn positions_json(asked: &[(usize, u64)]) -> String {
     let position = |(session, seq): &(usize, u64)| format!(r#"{{"session":"s{session}","seq":{seq}}}"#);
     format!("[{}]", asked.iter().map(position).collect::<Vec<_>>().join(","))
 }

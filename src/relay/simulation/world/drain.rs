@@ -1,7 +1,7 @@
 //! Simulates a graceful shutdown during commands and evictions.
 
-use super::{World, forget_unread};
-use crate::protocol::simulation::machine::drain::Stage;
+use super::{World, discard_unread_messages};
+use crate::protocol::simulation::machine::drain::ShutdownStage;
 
 impl World {
     /// Runs random steps in which no client disconnects or slows down.
@@ -9,13 +9,13 @@ impl World {
         for _ in 0..steps {
             self.step += 1;
             match self.random.below(12) {
-                0 => self.post(),
-                1..=3 => self.emit(),
-                4 if self.parties().len() < 5 => self.connect_party(),
-                5..=6 => self.command(),
+                0 => self.post_random_events(),
+                1..=3 => self.publish_over_websocket(),
+                4 if self.websocket_clients().len() < 5 => self.connect_websocket(),
+                5..=6 => self.send_random_command(),
                 _ => {
-                    let core = self.core();
-                    self.machine.turn(core, &mut self.random);
+                    let core = self.random_core();
+                    self.machine.run_iteration(core, &mut self.random);
                 }
             }
             self.receive();
@@ -24,10 +24,10 @@ impl World {
 
     /// Lets the relays become idle, then sends commands that no core has read yet.
     pub(in crate::relay::simulation) fn send_commands_when_idle(&mut self) {
-        self.rest();
+        self.run_until_idle();
         self.step += 1;
         for _ in 0..4 {
-            self.command();
+            self.send_random_command();
         }
     }
 
@@ -38,14 +38,14 @@ impl World {
         // A shutdown owes no answer to a request that it has not read, as on a connection that was kept alive.
         for post in posts {
             if machine.socket(post.at).is_some_and(|socket| !socket.requests.is_empty()) {
-                machine.take_input(machine.current(post.at));
+                machine.deliver_next_input(machine.current_location(post.at));
             }
         }
         machine.drain(random, |machine, random, core| {
-            if machine.cores[core].stage() == Stage::Serve && random.chance(1, 3) {
+            if machine.cores[core].stage() == ShutdownStage::Serve && random.chance(1, 3) {
                 for client in clients.iter() {
-                    if machine.current(client.at).core == core {
-                        forget_unread(client, machine, sent);
+                    if machine.current_location(client.at).core == core {
+                        discard_unread_messages(client, machine, sent);
                     }
                 }
                 machine.begin_drain(core);

@@ -1,11 +1,11 @@
 //! Publisher actions: POSTs, WebSocket events and commands.
 
-use super::{AGENTS, Post, World};
+use super::{AGENTS, PendingPost, World};
 use crate::relay::simulation::client::PublishedEvent;
-use crate::relay::simulation::publish;
+use crate::relay::simulation::publish_request;
 
 impl World {
-    pub(super) fn compose(&mut self, session: Option<usize>, kind: &'static str, seq: bool) -> usize {
+    pub(super) fn create_event(&mut self, session: Option<usize>, kind: &'static str, seq: bool) -> usize {
         let event = self.sent.len();
         let agent = self.random.below(AGENTS);
         let severity = self.random.pick(&["debug", "info", "info", "notice", "error"]);
@@ -54,14 +54,14 @@ impl World {
             }
         }
         match self.random.below(8) {
-            0 => self.compose(Some(session), "attention.routed", false),
-            1 | 2 => self.compose(Some(session), "tool.call", true),
-            3 if !again => self.compose(Some(session), "session.ended", true),
-            _ => self.compose(Some(session), "progress.step", true),
+            0 => self.create_event(Some(session), "attention.routed", false),
+            1 | 2 => self.create_event(Some(session), "tool.call", true),
+            3 if !again => self.create_event(Some(session), "session.ended", true),
+            _ => self.create_event(Some(session), "progress.step", true),
         }
     }
 
-    pub(super) fn post(&mut self) {
+    pub(super) fn post_random_events(&mut self) {
         let free: Vec<usize> = (0..self.sessions.len())
             .filter(|session| !self.sessions[*session].busy && self.sessions[*session].emitter.is_none())
             .collect();
@@ -69,7 +69,7 @@ impl World {
         let further_events = if self.random.chance(1, 4) { 0 } else { self.random.index(20) };
         for _ in 0..=further_events {
             let event = if free.is_empty() || self.random.chance(1, 10) {
-                self.compose(None, "agent.online", false)
+                self.create_event(None, "agent.online", false)
             } else {
                 let session = self.random.pick(&free);
                 self.next_event(session, true)
@@ -81,8 +81,8 @@ impl World {
     }
 
     /// Publishes one event by POST.
-    pub(in crate::relay::simulation) fn post_one(&mut self, session: usize) {
-        let event = self.compose(Some(session), "progress.step", true);
+    pub(in crate::relay::simulation) fn post_one_event(&mut self, session: usize) {
+        let event = self.create_event(Some(session), "progress.step", true);
         self.sent[event].sends += 1;
         self.post_events(vec![event]);
     }
@@ -97,24 +97,24 @@ impl World {
             }
         }
         let core = self.random.index(self.machine.cores.len());
-        let reuses = self.random_bool();
+        let reuses = self.is_even_step();
         let at = match self.kept_alive.take_if(|_| reuses) {
             Some(at) => {
-                self.machine.socket(at).unwrap().requests.push_back(publish(body));
+                self.machine.socket(at).unwrap().requests.push_back(publish_request(body));
                 at
             }
-            None => self.machine.connect(core, publish(body)),
+            None => self.machine.connect(core, publish_request(body)),
         };
-        self.posts.push(Post { at, events });
+        self.posts.push(PendingPost { at, events });
     }
 
-    pub(super) fn parties(&self) -> Vec<usize> {
+    pub(super) fn websocket_clients(&self) -> Vec<usize> {
         (0..self.clients.len()).filter(|index| self.clients[*index].alive && self.clients[*index].socket).collect()
     }
 
     /// Picks a random WebSocket client. Returns `None` if it is closing.
-    fn any_open_party(&mut self) -> Option<usize> {
-        let parties = self.parties();
+    fn random_open_websocket(&mut self) -> Option<usize> {
+        let parties = self.websocket_clients();
         if parties.is_empty() {
             return None;
         }
@@ -135,31 +135,31 @@ impl World {
     }
 
     /// Makes a WebSocket client publish events to its own session.
-    pub(super) fn emit(&mut self) {
-        let Some(party) = self.any_open_party() else { return };
+    pub(super) fn publish_over_websocket(&mut self) {
+        let Some(party) = self.random_open_websocket() else { return };
         let owned = self.sessions.iter().position(|session| session.emitter == Some(party));
         // Only an unused session is certain to have no events in flight from another source.
         let fresh = self.sessions.iter().rposition(|session| session.emitter.is_none() && session.events.is_empty());
         let Some(session) = owned.or(fresh) else { return };
         self.sessions[session].emitter = Some(party);
         for _ in 0..=self.random.index(4) {
-            let event = self.next_event(session, self.random_bool());
+            let event = self.next_event(session, self.is_even_step());
             self.sent[event].sends += 1;
             let raw = self.sent[event].raw.clone();
             self.send(party, &raw);
         }
     }
 
-    pub(super) fn random_bool(&self) -> bool {
+    pub(super) fn is_even_step(&self) -> bool {
         self.step.is_multiple_of(2)
     }
 
     /// Sends a command for a random session from a random WebSocket client.
-    pub(super) fn command(&mut self) {
-        let Some(party) = self.any_open_party() else { return };
+    pub(super) fn send_random_command(&mut self) {
+        let Some(party) = self.random_open_websocket() else { return };
         let session = self.random.index(self.sessions.len());
         let kind = self.random.pick(&["control.cancel", "control.cancel", "control.pause"]);
-        let event = self.compose(Some(session), kind, false);
+        let event = self.create_event(Some(session), kind, false);
         let copies = if self.random.chance(1, 4) { 2 } else { 1 };
         self.sent[event].resent = copies > 1;
         for _ in 0..copies {

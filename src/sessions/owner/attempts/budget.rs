@@ -29,7 +29,7 @@ impl TimerBudget {
         DELIVERIES_PER_TURN * if is_busy { 1 + skipped } else { 1 }
     }
 
-    pub(crate) fn end_turn(&mut self, is_backlogged: bool) {
+    pub(crate) fn end_iteration(&mut self, is_backlogged: bool) {
         self.is_backlogged = is_backlogged;
     }
 }
@@ -42,7 +42,7 @@ mod tests {
     fn backlogged_timers_yield_to_requests_without_starving() {
         let mut budget = TimerBudget::default();
         assert_eq!(budget.grant(true), 8, "a lone timer is not delayed");
-        budget.end_turn(true);
+        budget.end_iteration(true);
         assert_eq!([true, true, false, false].map(|busy| budget.grant(busy)), [0, 0, 0, 8]);
         assert_eq!([true; 4].map(|busy| budget.grant(busy)), [0, 0, 0, 32]);
     }

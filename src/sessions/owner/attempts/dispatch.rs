@@ -3,25 +3,25 @@
 use crate::protocol::moment::Moment;
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::SessionRef;
-use crate::sessions::owner::book::session::OpenSession;
-use crate::sessions::owner::desk::Desk;
 use crate::sessions::owner::history::{self, LogRead};
 use crate::sessions::owner::matching::subject;
 use crate::sessions::owner::routing::cost;
+use crate::sessions::owner::session_table::session::OpenSession;
+use crate::sessions::owner::state::OwnerState;
 
 /// Small deliveries that one call may send.
 const DELIVERIES_PER_CALL: usize = 64;
 
 /// Sends queued deliveries while the session has a live stream and its queues have capacity.
-pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
+pub(crate) fn send_queued(desk: &mut OwnerState, at: Moment, of: SessionRef) {
     let mut spent = 0;
     while spent < DELIVERIES_PER_CALL
         && let Some(session) = desk.book.get_mut(of)
-        && let Some((from, key, worker)) = session.next_queued(at.now)
+        && let Some((from, key, worker)) = session.next_queued_delivery(at.now)
         && from.is_due(at.now)
     {
         spent += 1;
-        match history::read(desk, at, of, key.sequence) {
+        match history::read_event(desk, at, of, key.sequence) {
             LogRead::Loading => return,
             LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
             LogRead::Available(logged) => {
@@ -32,7 +32,7 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
                 session.deliveries.dequeue(key, at.now);
                 session.last_traffic = at.now;
                 spent += cost(&logged.event) - 1;
-                super::send(desk, at, of, key, &logged, worker);
+                super::send_attempt(desk, at, of, key, &logged, worker);
             }
         }
     }

@@ -2,42 +2,48 @@
 
 use std::time::Duration;
 
-use crate::protocol::moment::{Moment, milliseconds};
+use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::mail::notice::StreamOptions;
 use crate::sessions::mail::{SessionRef, StreamOrder};
-use crate::sessions::owner::book::viewers::StreamAddress;
-use crate::sessions::owner::desk::Desk;
+use crate::sessions::owner::session_table::attached_streams::StreamAddress;
+use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::PendingKey;
 use crate::sessions::pending::fleet::Departure;
 use crate::sessions::pending::workers::WorkerHealth;
 use crate::store::{DeliveryEdit, Edit, RejectionRow, ReleaseRow};
 
 /// Attaches a stream. A named worker keeps its leases, and its previous stream is ended.
-pub(crate) fn attach(desk: &mut Desk, at: Moment, of: SessionRef, stream: StreamAddress, options: StreamOptions) {
+pub(crate) fn attach_stream(
+    desk: &mut OwnerState,
+    at: Moment,
+    of: SessionRef,
+    stream: StreamAddress,
+    options: StreamOptions,
+) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let (worker, replaced) = session.viewers.attach_worker(stream, options.worker);
-    let lost = session.deliveries.note_attach(worker, options.resumed.as_deref(), at.now);
-    take_back(desk, at, of, lost, Departure::Declared);
+    let lost = session.deliveries.handle_worker_attach(worker, options.resumed.as_deref(), at.now);
+    revoke_leases(desk, at, of, lost, Departure::Declared);
     if let Some(replaced) = replaced {
-        desk.book.order_stream(of, replaced, StreamOrder::End);
+        desk.book.queue_stream_instruction(of, replaced, StreamOrder::End);
     }
 }
 
 /// Handles a named worker's heartbeat. A worker that `is_draining` gets no more shared deliveries on its stream.
-pub(crate) fn note_heartbeat(desk: &mut Desk, at: Moment, of: SessionRef, name: &str, is_draining: bool) {
+pub(crate) fn handle_heartbeat(desk: &mut OwnerState, at: Moment, of: SessionRef, name: &str, is_draining: bool) {
     let Some(session) = desk.book.get_mut(of) else { return };
-    if let Some(viewer) = session.viewers.named(name).filter(|_| is_draining) {
+    if let Some(viewer) = session.viewers.stream_by_name_mut(name).filter(|_| is_draining) {
         viewer.is_draining = true;
-        session.deliveries.note_departure(viewer.worker, Departure::Declared, at.now);
-    } else if let Some(worker) = session.viewers.id_of(name) {
-        session.deliveries.note_life(worker, at.now);
+        session.deliveries.record_worker_departure(viewer.worker, Departure::Declared, at.now);
+    } else if let Some(worker) = session.viewers.worker_id_by_name(name) {
+        session.deliveries.record_worker_activity(worker, at.now);
     }
 }
 
 /// Removes a stream. A named worker that is not draining keeps its health and leases: for `grace`, or until they run
 /// out if the relay dismissed it.
-pub(crate) fn leave(
-    desk: &mut Desk,
+pub(crate) fn detach_stream(
+    desk: &mut OwnerState,
     at: Moment,
     of: SessionRef,
     stream: StreamAddress,
@@ -52,59 +58,59 @@ pub(crate) fn leave(
         Departure::Failure if viewer.is_draining => Departure::Declared,
         _ => why,
     };
-    session.deliveries.note_departure(viewer.worker, why, at.now);
+    session.deliveries.record_worker_departure(viewer.worker, why, at.now);
     let may_return = viewer.name.is_some() && !viewer.is_draining && (viewer.is_dismissed || !grace.is_zero());
-    if may_return && session.deliveries.has_record(viewer.worker) {
-        session.deliveries.await_return(viewer.worker, (!viewer.is_dismissed).then_some(grace), at.now);
+    if may_return && session.deliveries.has_worker_record(viewer.worker) {
+        session.deliveries.keep_leases_for_reconnect(viewer.worker, (!viewer.is_dismissed).then_some(grace), at.now);
         session.last_traffic = at.now;
-        return session.viewers.suspend(stream);
+        return session.viewers.detach_keeping_worker_id(stream);
     }
     let held = session.deliveries.remove_worker(viewer.worker);
-    session.viewers.leave(stream.0, stream.1);
+    session.viewers.detach(stream.0, stream.1);
     session.is_version_chosen &= !session.viewers.is_empty();
-    take_back(desk, at, of, held, why);
+    revoke_leases(desk, at, of, held, why);
 }
 
 /// Removes the workers that have not reconnected in time, or have stopped answering.
-pub(crate) fn run_timers(desk: &mut Desk, at: Moment, of: SessionRef) {
+pub(crate) fn run_timers(desk: &mut OwnerState, at: Moment, of: SessionRef) {
     while let Some(session) = desk.book.get_mut(of)
-        && let Some((_, worker)) = session.deliveries.next_removal().filter(|(due, _)| due.is_due(at.now))
+        && let Some((_, worker)) = session.deliveries.next_worker_removal().filter(|(due, _)| due.is_due(at.now))
     {
-        let best = session.deliveries.best_health(session.viewers.staying_workers());
-        match session.viewers.stream_of(worker) {
+        let best = session.deliveries.best_worker_health(session.viewers.assignable_workers());
+        match session.viewers.worker_stream(worker) {
             None => {
-                session.viewers.forget(worker);
+                session.viewers.forget_worker_name(worker);
                 let held = session.deliveries.remove_worker(worker);
-                take_back(desk, at, of, held, Departure::Failure);
+                revoke_leases(desk, at, of, held, Departure::Failure);
             }
             // A client without a name may not reconnect, and nothing could replace it.
             Some((_, false)) if best >= Some(WorkerHealth::MissedOne) => {
-                session.deliveries.postpone_removal(worker, at.now);
+                session.deliveries.postpone_worker_removal(worker, at.now);
             }
             Some((stream, _)) => {
-                desk.book.order_stream(of, stream, StreamOrder::End);
-                leave(desk, at, of, stream, Departure::Orderly, Duration::ZERO);
+                desk.book.queue_stream_instruction(of, stream, StreamOrder::End);
+                detach_stream(desk, at, of, stream, Departure::Orderly, Duration::ZERO);
             }
         }
     }
 }
 
 /// Makes leased deliveries available to all workers, and stores that.
-fn take_back(desk: &mut Desk, at: Moment, of: SessionRef, keys: Vec<PendingKey>, why: Departure) {
+fn revoke_leases(desk: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<PendingKey>, why: Departure) {
     let Some(session) = desk.book.get_mut(of) else { return };
     desk.spent += keys.len();
     for key in keys {
         session.last_traffic = at.now;
-        session.deliveries.take_back(key, why, at.now);
+        session.deliveries.revoke_lease(key, why, at.now);
         let Some(pending) = session.deliveries.get(key) else { continue };
         let (session, PendingKey { sequence, subscription }) = (session.incarnation, key);
         let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.is_suspect().into() };
-        desk.ledger.write_delivery_edit(DeliveryEdit::ReleaseLease(row));
+        desk.ledger.add_delivery_edit(DeliveryEdit::ReleaseLease(row));
         // Without this row, a restart would give back the attempt that the failure used.
-        if let Some(nack) = pending.nack().filter(|_| desk.ledger.admits()) {
-            let (attempt, at_ms, error) = (pending.attempts(), milliseconds(at.time), nack.error.to_string());
+        if let Some(nack) = pending.nack().filter(|_| desk.ledger.can_accept_edits()) {
+            let (attempt, at_ms, error) = (pending.attempts(), unix_millis(at.time), nack.error.to_string());
             let row = RejectionRow { session, sequence, subscription, attempt, at_ms, error, retryable: true };
-            desk.ledger.keep(Edit::Reject(row));
+            desk.ledger.add_retried_edit(Edit::Reject(row));
         }
     }
 }

@@ -6,7 +6,7 @@
 //! Invariant: commit tickets ascend, and the store's reply covers all unanswered tickets up to its own. Entries are
 //! confirmed in the order in which they were added, and rolled back in reverse order.
 
-pub(crate) mod recent;
+pub(crate) mod dedup;
 pub mod rows;
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -17,14 +17,14 @@ use tracing::warn;
 
 use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
-use crate::protocol::moment::{Moment, milliseconds};
-use crate::store::{DeadLetterRow, DeliveryEdit, Edit, Question, RecentEventsRow, StoreHandle};
+use crate::protocol::moment::{Moment, unix_millis};
+use crate::store::{DeadLetterRow, DeliveryEdit, DeliveryQuery, Edit, RecentEventsRow, StoreHandle};
 
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, PostRef, SessionMail, SessionRef};
 use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::shared::SessionsShared;
-use recent::{DedupWindow, Fingerprint};
+use dedup::{DedupWindow, Fingerprint};
 
 /// An action that depends on the result of a commit.
 #[derive(Debug)]
@@ -128,32 +128,38 @@ impl Ledger {
 
     /// Returns whether the store accepts new changes.
     #[must_use]
-    pub fn admits(&self) -> bool {
-        self.store.admits()
+    pub fn can_accept_edits(&self) -> bool {
+        self.store.can_accept_events()
     }
 
     /// Adds a change that is dropped if the commit fails. `entry` describes the rollback in memory, if one is needed.
-    pub fn post(&mut self, edit: Edit, entry: Option<LedgerEntry>) {
+    pub fn add_edit(&mut self, edit: Edit, entry: Option<LedgerEntry>) {
         self.posted.push(edit);
         self.entries.extend(entry.map(|entry| (self.ticket + 1, entry)));
     }
 
     /// Adds a change that the store retries until it is written.
-    pub fn keep(&mut self, edit: Edit) {
+    pub fn add_retried_edit(&mut self, edit: Edit) {
         self.kept.push(edit);
     }
 
     /// Adds a change to the next commit. It is dropped if the commit fails.
-    pub(crate) fn write_delivery_edit(&mut self, edit: DeliveryEdit) {
+    pub(crate) fn add_delivery_edit(&mut self, edit: DeliveryEdit) {
         self.delivery_edits.push(edit);
     }
 
-    pub(crate) const fn recent(&mut self) -> &mut DedupWindow {
+    pub(crate) const fn dedup_window(&mut self) -> &mut DedupWindow {
         &mut self.recent
     }
 
     /// Remembers that a subscription of `session` took an event, in memory and with the next commit.
-    pub(crate) fn remember(&mut self, session: u64, fingerprint: Fingerprint, at: Moment, shared: &SessionsShared) {
+    pub(crate) fn record_fingerprint(
+        &mut self,
+        session: u64,
+        fingerprint: Fingerprint,
+        at: Moment,
+        shared: &SessionsShared,
+    ) {
         let (window, capacity) = (shared.dedup.window, shared.dedup_capacity());
         if window.is_zero() {
             return;
@@ -166,25 +172,31 @@ impl Ledger {
             );
         }
         self.unstored.push_back((self.ticket + 1, fingerprint));
-        self.recent_row(at, shared).push(session, fingerprint.0);
+        self.recent_events_row(at, shared).push(session, fingerprint.0);
     }
 
     /// Forgets that a subscription of `session` took an event, so that it takes the event again. The stored record has
     /// the complement of `session`.
-    pub(crate) fn forget_event(&mut self, session: u64, fingerprint: Fingerprint, at: Moment, shared: &SessionsShared) {
+    pub(crate) fn remove_fingerprint(
+        &mut self,
+        session: u64,
+        fingerprint: Fingerprint,
+        at: Moment,
+        shared: &SessionsShared,
+    ) {
         if self.recent.remove(fingerprint) {
-            self.recent_row(at, shared).push(!session, fingerprint.0);
+            self.recent_events_row(at, shared).push(!session, fingerprint.0);
         }
     }
 
-    fn recent_row(&mut self, at: Moment, shared: &SessionsShared) -> &mut RecentEventsRow {
+    fn recent_events_row(&mut self, at: Moment, shared: &SessionsShared) -> &mut RecentEventsRow {
         let window_ms = whole_ms(shared.dedup.window);
-        self.remembered.get_or_insert_with(|| RecentEventsRow::new(milliseconds(at.time), window_ms))
+        self.remembered.get_or_insert_with(|| RecentEventsRow::new(unix_millis(at.time), window_ms))
     }
 
     /// Forgets the events of a failed commit, so that their retries are delivered. A duplicate that waits for a later
     /// commit may be a copy of one of them, so it fails too.
-    pub(super) fn forget_unstored(&mut self, ticket: u64) {
+    pub(super) fn remove_unstored_fingerprints(&mut self, ticket: u64) {
         let lost = self.unstored.iter().take_while(|(other, _)| *other <= ticket).count();
         self.unstored.drain(..lost).for_each(|(_, fingerprint)| _ = self.recent.remove(fingerprint));
         for (_, entry) in self.entries.iter_mut().filter(|(other, _)| *other > ticket) {
@@ -197,12 +209,12 @@ impl Ledger {
 
     /// Returns the number of posted changes since the last commit.
     #[must_use]
-    pub fn posted(&self) -> usize {
+    pub fn edit_count(&self) -> usize {
         self.posted.len()
     }
 
     /// Adds an entry that waits for the next commit.
-    pub fn wait(&mut self, entry: LedgerEntry) {
+    pub fn add_waiting_entry(&mut self, entry: LedgerEntry) {
         self.entries.push_back((self.ticket + 1, entry));
     }
 
@@ -219,7 +231,7 @@ impl Ledger {
 
     /// Makes the events that an unfinished message has `stored` so far wait for the next commit, which may fail even
     /// if the message's last commit succeeds. The POST does not expect another reply, so this one is merged.
-    pub(super) fn wait_unfinished(
+    pub(super) fn await_partial_commit(
         &mut self,
         post: PostRef,
         session: Option<SessionRef>,
@@ -228,16 +240,16 @@ impl Ledger {
         if stored.is_empty() {
             return;
         }
-        self.wait(LedgerEntry::Post { post, session, stored: std::mem::take(stored), failed: Vec::new() });
+        self.add_waiting_entry(LedgerEntry::Post { post, session, stored: std::mem::take(stored), failed: Vec::new() });
         match self.merged.iter_mut().find(|merged| merged.post == post) {
             Some(merged) => merged.surplus += 1,
             None => self.merged.push(MergedReplies { post, surplus: 1, failed: Vec::new() }),
         }
     }
 
-    /// Sends a `Stored` reply with the indices of the `failed` events. For each [`Self::wait_unfinished`], one reply of
+    /// Sends a `Stored` reply with the indices of the `failed` events. For each [`Self::await_partial_commit`], one reply of
     /// that POST is withheld, and its failures are added to the next.
-    pub(super) fn reply(&mut self, sent: &mut Outbound, post: PostRef, mut failed: Vec<u32>) {
+    pub(super) fn send_stored_reply(&mut self, sent: &mut Outbound, post: PostRef, mut failed: Vec<u32>) {
         if let Some(index) = self.merged.iter().position(|merged| merged.post == post) {
             let merged = &mut self.merged[index];
             if merged.surplus > 0 {
@@ -257,7 +269,7 @@ impl Ledger {
 
     /// Returns the deliveries of an event whose ack is not stored yet. A repeated call before the next commit returns
     /// none, because that commit already covers them.
-    pub fn settling(&mut self, session: SessionRef, event_id: &str) -> Vec<PendingKey> {
+    pub fn deliveries_with_unstored_ack(&mut self, session: SessionRef, event_id: &str) -> Vec<PendingKey> {
         if !self.settled_again.insert((session, event_id.to_owned())) {
             return Vec::new();
         }
@@ -270,7 +282,7 @@ impl Ledger {
 
     /// Returns whether a subscription has an unstored ack, whose delivery a rollback would restore.
     #[must_use]
-    pub fn is_settling(&self, session: SessionRef, subscription: u32) -> bool {
+    pub fn has_unstored_ack(&self, session: SessionRef, subscription: u32) -> bool {
         self.entries.iter().any(|(_, entry)| match entry {
             LedgerEntry::Settled(of, key, _) => (*of, key.subscription) == (session, subscription),
             _ => false,
@@ -278,7 +290,7 @@ impl Ledger {
     }
 
     /// Returns whether this delivery was acknowledged and the ack is not stored yet.
-    pub(crate) fn is_settling_delivery(&self, session: SessionRef, delivery: PendingKey) -> bool {
+    pub(crate) fn is_delivery_ack_unstored(&self, session: SessionRef, delivery: PendingKey) -> bool {
         self.entries
             .iter()
             .any(|(_, entry)| matches!(entry, LedgerEntry::Settled(of, key, _) if (*of, *key) == (session, delivery)))
@@ -289,7 +301,7 @@ impl Ledger {
     }
 
     /// Prevents a rollback from restoring an acknowledged delivery that was never stored.
-    pub fn forget(&mut self, session: SessionRef, forgotten: PendingKey) {
+    pub fn cancel_ack_rollback(&mut self, session: SessionRef, forgotten: PendingKey) {
         self.entries.retain(|(_, entry)| match entry {
             LedgerEntry::Settled(of, key, _) => (*of, *key) != (session, forgotten),
             _ => true,
@@ -306,11 +318,17 @@ impl Ledger {
         self.ticket += 1;
         self.settled_again.clear();
         let (posted, kept) = (std::mem::take(&mut self.posted), std::mem::take(&mut self.kept));
-        self.store.commit_with(self.core, self.ticket, posted, kept, std::mem::take(&mut self.delivery_edits));
+        self.store.commit_with_delivery_edits(
+            self.core,
+            self.ticket,
+            posted,
+            kept,
+            std::mem::take(&mut self.delivery_edits),
+        );
     }
 
     /// Takes the entries of all commits up to `ticket`, oldest first.
-    pub fn settle(&mut self, ticket: u64) -> Vec<LedgerEntry> {
+    pub fn take_finished_entries(&mut self, ticket: u64) -> Vec<LedgerEntry> {
         let answered = self.unstored.iter().take_while(|(other, _)| *other <= ticket).count();
         self.unstored.drain(..answered);
         let settled = self.entries.iter().take_while(|(other, _)| *other <= ticket).count();
@@ -318,15 +336,15 @@ impl Ledger {
     }
 
     /// Queries the store for a session. Commits first, so that the query sees the latest changes.
-    pub fn ask(&mut self, question: Question, about: (SessionRef, Range<u64>)) {
+    pub fn query_store(&mut self, question: DeliveryQuery, about: (SessionRef, Range<u64>)) {
         self.commit();
         self.last_token += 1;
         self.queries.insert(self.last_token, about);
-        self.store.ask(self.core, self.last_token, question);
+        self.store.send_query(self.core, self.last_token, question);
     }
 
     /// Takes the session and sequences that a query was about.
-    pub fn answered(&mut self, token: u64) -> Option<(SessionRef, Range<u64>)> {
+    pub fn take_query_context(&mut self, token: u64) -> Option<(SessionRef, Range<u64>)> {
         self.queries.remove(&token)
     }
 

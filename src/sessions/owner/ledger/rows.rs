@@ -5,12 +5,13 @@ use std::borrow::Cow;
 use crate::base::time::{Now, whole_ms};
 use crate::store::{Edit, EventRow, PendingRow, PolicyRow, SessionRow, SessionStateRow, SubscriptionRow};
 
-use crate::protocol::moment::{Moment, milliseconds};
-use crate::sessions::announce::{REPLAY_WINDOW, RETENTION_EVENTS_MAX};
+use crate::protocol::moment::{Moment, unix_millis};
+pub use crate::sessions::compat::owner_ledger_rows::*;
+use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::SessionEvent;
-use crate::sessions::mode::DeliveryMode;
-use crate::sessions::owner::book::session::{OpenSession, STEP_TIME, SessionStage, SessionSubscription};
+use crate::sessions::owner::session_table::session::{OpenSession, STEP_TIME, SessionStage, SessionSubscription};
 use crate::sessions::pending::{Pending, PendingKey};
+use crate::sessions::relay_events::{REPLAY_WINDOW, RETENTION_EVENTS_MAX};
 
 /// How many sequences a session reserves in advance. After a crash its log continues above them, so none is reused.
 pub const SEQUENCES_RESERVED: u64 = 1 << 32;
@@ -31,7 +32,7 @@ pub fn session(session: &OpenSession) -> SessionRow {
     }
 }
 
-pub(crate) fn session_with_state(saved: &OpenSession) -> [Edit; 2] {
+pub(crate) fn session_and_state_edits(saved: &OpenSession) -> [Edit; 2] {
     let state = SessionStateRow {
         session: saved.incarnation,
         is_ready: saved.stage != SessionStage::Opened,
@@ -41,7 +42,7 @@ pub(crate) fn session_with_state(saved: &OpenSession) -> [Edit; 2] {
 }
 
 /// Reserves more sequences for a stored session once half are used. Returns the row to save.
-pub fn reserve(stored: &mut OpenSession) -> Option<SessionRow> {
+pub fn reserve_sequences(stored: &mut OpenSession) -> Option<SessionRow> {
     let is_time = stored.reserved > 0 && stored.log.next() + SEQUENCES_RESERVED / 2 > stored.reserved;
     is_time.then(|| {
         stored.reserved += SEQUENCES_RESERVED;
@@ -85,7 +86,7 @@ pub fn subscription(session: u64, number: u32, subscription: &SessionSubscriptio
         id: subscription.id.to_string(),
         source: subscription.source.to_string(),
         filter: subscription.posted.to_string(),
-        mode: Cow::Borrowed(subscription.mode.word()),
+        mode: Cow::Borrowed(subscription.mode.wire_name()),
         created_at_ms: subscription.created_at_ms,
         last_sequence: subscription.last_sequence,
     }
@@ -96,7 +97,7 @@ pub(crate) const VERSION_MODE: &str = "version";
 
 /// Returns the row that holds a session's envelope version in `id`. It takes the unused subscription number 0, so the
 /// schema stays as it is. Earlier versions skip the row, because it has no valid filter.
-pub(crate) fn version(session: &OpenSession) -> SubscriptionRow {
+pub(crate) fn envelope_version_row(session: &OpenSession) -> SubscriptionRow {
     SubscriptionRow {
         session: session.incarnation,
         number: 0,
@@ -115,8 +116,8 @@ pub fn event(session: &OpenSession, event: &SessionEvent, sequence: u64, mode: D
         session: session.incarnation,
         sequence,
         event_id: event.id().to_owned(),
-        mode: Cow::Borrowed(mode.word()),
-        arrived_at_ms: milliseconds(at.time),
+        mode: Cow::Borrowed(mode.wire_name()),
+        arrived_at_ms: unix_millis(at.time),
         expires_at_ms: expires_at_ms(event),
         replayable: session.replayable_since.is_some_and(|since| since <= sequence),
         posted: event.json().as_bytes().into(),
@@ -149,7 +150,7 @@ pub fn pending(session: u64, key: PendingKey, pending: &Pending, event: &Session
 }
 
 /// Returns the edits that delete a pending delivery, and release its event unless that is kept for replay.
-pub fn settled(session: &OpenSession, key: PendingKey) -> impl Iterator<Item = Edit> + use<> {
+pub fn delete_pending_edits(session: &OpenSession, key: PendingKey) -> impl Iterator<Item = Edit> + use<> {
     let PendingKey { sequence, subscription } = key;
     let incarnation = session.incarnation;
     let is_kept = session.replayable_since.is_some_and(|since| since <= sequence);
@@ -164,9 +165,9 @@ mod tests {
 
     use super::*;
     use crate::sessions::mail::SessionName;
-    use crate::sessions::owner::book::session_log::SessionLog;
+    use crate::sessions::owner::session_table::session_log::SessionLog;
 
-    fn session_at(next: u64) -> OpenSession {
+    fn session_with_next_sequence(next: u64) -> OpenSession {
         let at = Moment { now: Now(0), time: SystemTime::UNIX_EPOCH };
         let name = SessionName { name: "s".into(), tenant: None };
         OpenSession::new(name, Duration::from_secs(1), next, at)
@@ -174,18 +175,18 @@ mod tests {
 
     #[test]
     fn sequences_are_reserved_before_they_are_used() {
-        let mut session = session_at(1);
-        assert_eq!(reserve(&mut session), None, "a session that is not stored needs no reservation");
+        let mut session = session_with_next_sequence(1);
+        assert_eq!(reserve_sequences(&mut session), None, "a session that is not stored needs no reservation");
         session.reserved = SEQUENCES_RESERVED;
-        assert_eq!(reserve(&mut session), None);
+        assert_eq!(reserve_sequences(&mut session), None);
         session.log = SessionLog::new(SEQUENCES_RESERVED / 2 + 1);
-        assert_eq!(reserve(&mut session).map(|row| row.sequence_reserved), Some(2 * SEQUENCES_RESERVED));
-        assert_eq!(reserve(&mut session), None, "a block should be reserved only once");
+        assert_eq!(reserve_sequences(&mut session).map(|row| row.sequence_reserved), Some(2 * SEQUENCES_RESERVED));
+        assert_eq!(reserve_sequences(&mut session), None, "a block should be reserved only once");
     }
 
     #[test]
     fn replayable_log_is_trimmed_by_age_and_count() {
-        let mut session = session_at(1);
+        let mut session = session_with_next_sequence(1);
         assert_eq!(trim(&mut session, Now(0)), None, "a log that is not replayable needs no trimming");
         session.replayable_since = Some(1);
         let hour = 3_600_000;

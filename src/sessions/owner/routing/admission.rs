@@ -3,47 +3,48 @@
 //!
 //! Whether a full subscription gets a dead letter depends on the other cores. If no tracked subscription on any core
 //! took the event, the response asks the producer to retry. Otherwise the core that serves the POST sends the event
-//! here again, for [`overflow`].
+//! here again, for [`dead_letter_full_subscriptions`].
 
 use std::sync::Arc;
 
 use super::{NotStored, cost, dead_letter};
 use crate::protocol::moment::Moment;
-use crate::sessions::error::{ErrorCode, SessionFault};
+use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::event::receipt::FullSubscription;
 use crate::sessions::mail::SessionRef;
-use crate::sessions::owner::book::session::PENDING_BYTES;
-use crate::sessions::owner::desk::Desk;
-use crate::sessions::owner::ledger::recent::Fingerprint;
-use crate::sessions::owner::matching::{Matched, SubscriptionRef};
+use crate::sessions::owner::ledger::dedup::Fingerprint;
+use crate::sessions::owner::matching::{MatchedSubscription, SubscriptionRef};
+use crate::sessions::owner::session_table::session::PENDING_BYTES;
+use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::{Pending, PendingKey};
 
 /// Removes the subscriptions that do not take `event` from `matched`, and records why in the event's receipt. Returns
 /// whether a removed subscription belongs to the session `own`, whose log must then not get an untracked copy.
-pub(super) fn admit(
-    desk: &mut Desk,
+pub(super) fn retain_accepting_subscriptions(
+    desk: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
     own: Option<SessionRef>,
-    matched: &mut Vec<Matched>,
+    matched: &mut Vec<MatchedSubscription>,
 ) -> bool {
-    let content = Fingerprint::of(event.json());
+    let content = Fingerprint::from_event(event.json());
     let (mut taken, mut skips_own, mut repeats) = (0, false, Vec::new());
-    matched.retain(|&Matched { by, mode }| {
+    matched.retain(|&MatchedSubscription { by, mode }| {
         let Some(session) = desk.book.get(by.session).filter(|_| mode.is_tracked()) else { return true };
-        let (incarnation, is_id_limit_reached) = (session.incarnation, session.deliveries.has_enough_of(event.id()));
-        let fingerprint = content.within(incarnation, by.number);
-        if desk.ledger.recent().contains(fingerprint, at.now) {
-            event.note_subscriber();
-            event.receipt().note_duplicate();
+        let (incarnation, is_id_limit_reached) =
+            (session.incarnation, session.deliveries.is_event_id_at_limit(event.id()));
+        let fingerprint = content.for_subscription(incarnation, by.number);
+        if desk.ledger.dedup_window().contains(fingerprint, at.now) {
+            event.mark_subscriber_matched();
+            event.receipt().mark_duplicate();
             repeats.push(by.session);
-        } else if is_id_limit_reached || !has_room(desk, by, taken + 1) {
-            note_full(desk, at, event, by);
+        } else if is_id_limit_reached || !has_pending_capacity(desk, by, taken + 1) {
+            record_full_subscription(desk, at, event, by);
         } else {
             taken += 1;
-            event.receipt().note_taken();
-            desk.ledger.remember(incarnation, fingerprint, at, &desk.shared);
+            event.receipt().mark_accepted();
+            desk.ledger.record_fingerprint(incarnation, fingerprint, at, &desk.shared);
             return true;
         }
         desk.spent += 1;
@@ -57,26 +58,31 @@ pub(super) fn admit(
 }
 
 /// Remembers that subscriptions take a dead letter's event again, so that a producer's retry is a duplicate.
-pub(super) fn note_redriven(desk: &mut Desk, at: Moment, event: &SessionEvent, matched: &[Matched]) {
-    let content = Fingerprint::of(event.json());
-    for Matched { by, .. } in matched {
+pub(super) fn record_redrive_fingerprints(
+    desk: &mut OwnerState,
+    at: Moment,
+    event: &SessionEvent,
+    matched: &[MatchedSubscription],
+) {
+    let content = Fingerprint::from_event(event.json());
+    for MatchedSubscription { by, .. } in matched {
         let Some(incarnation) = desk.book.get(by.session).map(|session| session.incarnation) else { continue };
-        let fingerprint = content.within(incarnation, by.number);
-        if !desk.ledger.recent().contains(fingerprint, at.now) {
-            desk.ledger.remember(incarnation, fingerprint, at, &desk.shared);
+        let fingerprint = content.for_subscription(incarnation, by.number);
+        if !desk.ledger.dedup_window().contains(fingerprint, at.now) {
+            desk.ledger.record_fingerprint(incarnation, fingerprint, at, &desk.shared);
         }
     }
 }
 
 /// Returns whether a subscription may have another pending delivery, and there is memory for `count` of them.
-pub(super) fn has_room(desk: &mut Desk, of: SubscriptionRef, count: usize) -> bool {
+pub(super) fn has_pending_capacity(desk: &mut OwnerState, of: SubscriptionRef, count: usize) -> bool {
     let pending = desk.book.get(of.session).map_or(0, |session| session.deliveries.count(of.number));
     pending < desk.shared.limits.session_pending_max
-        && desk.book.may_grow(of.session)
-        && desk.book.make_room_for(count * PENDING_BYTES)
+        && desk.book.can_add_delivery(of.session)
+        && desk.book.evict_until_free(count * PENDING_BYTES)
 }
 
-fn note_full(desk: &mut Desk, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
+fn record_full_subscription(desk: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
     let Some(session) = desk.book.get(of.session) else { return };
     let Some(subscription) = session.subscriptions.get(&of.number) else { return };
     let full = FullSubscription {
@@ -85,44 +91,49 @@ fn note_full(desk: &mut Desk, at: Moment, event: &SessionEvent, of: Subscription
         id: Arc::from(&*subscription.id),
         session: Arc::clone(&session.name),
     };
-    if !event.receipt().note_full(full) {
-        dead_letter_overflow(desk, at, event, of);
+    if !event.receipt().record_full_subscription(full) {
+        store_overflow_dead_letter(desk, at, event, of);
     }
 }
 
 /// Stores a dead letter for each of this core's subscriptions that had no room for an accepted event.
-pub(crate) fn overflow(desk: &mut Desk, at: Moment, event: &SessionEvent) -> Result<(), NotStored> {
-    if !desk.ledger.admits() {
+pub(crate) fn dead_letter_full_subscriptions(
+    desk: &mut OwnerState,
+    at: Moment,
+    event: &SessionEvent,
+) -> Result<(), NotStored> {
+    if !desk.ledger.can_accept_edits() {
         return Err(NotStored);
     }
-    let own: Vec<_> = event.receipt().full().iter().filter(|full| full.core == desk.core).cloned().collect();
-    let content = Fingerprint::of(event.json());
+    let own: Vec<_> =
+        event.receipt().full_subscriptions().iter().filter(|full| full.core == desk.core).cloned().collect();
+    let content = Fingerprint::from_event(event.json());
     for FullSubscription { address: [slot, generation, number], .. } in own {
         let of = SubscriptionRef { session: SessionRef { slot, generation }, number };
         let session = desk.book.get(of.session).filter(|session| session.subscriptions.contains_key(&number));
         let Some(incarnation) = session.map(|session| session.incarnation) else { continue };
         // A retry gets no second dead letter, but is delivered once there is room.
-        let fingerprint = content.within(incarnation, number).overflowed();
-        if desk.ledger.recent().contains(fingerprint, at.now) {
-            event.receipt().note_duplicate();
+        let fingerprint = content.for_subscription(incarnation, number).for_overflow_dead_letter();
+        if desk.ledger.dedup_window().contains(fingerprint, at.now) {
+            event.receipt().mark_duplicate();
         } else {
-            desk.ledger.remember(incarnation, fingerprint, at, &desk.shared);
-            dead_letter_overflow(desk, at, event, of);
+            desk.ledger.record_fingerprint(incarnation, fingerprint, at, &desk.shared);
+            store_overflow_dead_letter(desk, at, event, of);
         }
     }
     Ok(())
 }
 
 /// Stores a dead letter for an event that was never pending.
-fn dead_letter_overflow(desk: &mut Desk, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
+fn store_overflow_dead_letter(desk: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
     desk.spent += cost(event);
     // Sequence 0 stands for an event that is not in the log.
     let key = PendingKey { sequence: 0, subscription: of.number };
     let pending = Pending::new(event.id(), event.retry().unwrap_or_default(), None, 0);
-    dead_letter(desk, at, of.session, key, &pending, &too_many_pending().to_json(), event.json());
+    dead_letter(desk, at, of.session, key, &pending, &too_many_pending_error().to_json(), event.json());
 }
 
 /// Returns the error in the dead letter of a full subscription.
-pub(super) fn too_many_pending() -> SessionFault {
-    SessionFault::new(ErrorCode::SessionError, "too many pending")
+pub(super) fn too_many_pending_error() -> SessionProtocolError {
+    SessionProtocolError::new(ErrorCode::SessionError, "too many pending")
 }

@@ -13,11 +13,11 @@ use crate::protocol::moment::Moment;
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::filter::Subject;
 use crate::sessions::mail::SessionRef;
-use crate::sessions::owner::book::batch::{self, PreparedEvent};
-use crate::sessions::owner::book::session_log::LogNote;
-use crate::sessions::owner::desk::Desk;
 use crate::sessions::owner::ledger::rows;
-use crate::sessions::owner::matching::{Matched, Origin, subject};
+use crate::sessions::owner::matching::{MatchedSubscription, Origin, subject};
+use crate::sessions::owner::session_table::batch::{self, PreparedEvent};
+use crate::sessions::owner::session_table::session_log::LogEntryMetadata;
+use crate::sessions::owner::state::OwnerState;
 use crate::store::Edit;
 
 /// Bytes delivered per event-loop iteration: few enough to be in the CPU cache when they are sent.
@@ -33,7 +33,7 @@ type EventBits = u64;
 pub(crate) struct BatchFanout {
     events: Vec<PreparedEvent>,
     /// The same events, for the logs of sessions that receive all of them.
-    packed: PackedRecords<LogNote>,
+    packed: PackedRecords<LogEntryMetadata>,
     /// The recipients, sorted by session: the session, its subscription (`None` for the publisher's own log) and the
     /// events.
     targets: Vec<(SessionRef, Option<u32>, EventBits)>,
@@ -43,14 +43,19 @@ pub(crate) struct BatchFanout {
 
 impl BatchFanout {
     /// Plans the delivery of the first events that need no storage. Returns `None` if batching gains nothing.
-    pub(crate) fn plan(desk: &mut Desk, events: &VecDeque<(u32, Arc<SessionEvent>)>, origin: &Origin) -> Option<Self> {
+    pub(crate) fn plan(
+        desk: &mut OwnerState,
+        events: &VecDeque<(u32, Arc<SessionEvent>)>,
+        origin: &Origin,
+    ) -> Option<Self> {
         let is_stored = |of| desk.book.get(of).is_none_or(|one| one.has_ended() || one.replayable_since.is_some());
         if events.len() < 2 || origin.session.is_some_and(is_stored) {
             return None;
         }
-        let mut groups: Vec<(Subject<'_>, Vec<Matched>, EventBits)> = Vec::new();
+        let mut groups: Vec<(Subject<'_>, Vec<MatchedSubscription>, EventBits)> = Vec::new();
         let (mut count, mut matches) = (0, 0);
-        for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| is_plain(one, origin)) {
+        for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| is_batchable(one, origin))
+        {
             let subject = subject(event);
             if let Some((_, _, bits)) = groups.iter_mut().find(|(other, ..)| *other == subject) {
                 *bits |= 1 << count;
@@ -77,18 +82,18 @@ impl BatchFanout {
         targets.sort_by_key(|(session, ..)| *session);
         let events = events.iter().take(count).map(|(_, event)| PreparedEvent::new(&desk.book, Arc::clone(event)));
         let events: Vec<_> = events.collect();
-        Some(Self { packed: batch::pack(&events), events, targets, done: 0 })
+        Some(Self { packed: batch::pack_log_records(&events), events, targets, done: 0 })
     }
 
     /// Returns how many events the batch has.
-    pub(crate) fn events(&self) -> usize {
+    pub(crate) fn event_count(&self) -> usize {
         self.events.len()
     }
 
     /// Keeps only the first `count` events, which must be at least one. Call it before [`Self::advance`].
     pub(crate) fn truncate(&mut self, count: usize) {
         self.events.truncate(count);
-        self.packed = batch::pack(&self.events);
+        self.packed = batch::pack_log_records(&self.events);
         let kept = EventBits::MAX >> (EventBits::BITS as usize - count);
         self.targets.retain_mut(|(_, _, bits)| {
             *bits &= kept;
@@ -97,7 +102,7 @@ impl BatchFanout {
     }
 
     /// Serves the next sessions. Returns the batch if some are left.
-    pub(crate) fn advance(mut self, desk: &mut Desk, at: Moment) -> Option<Self> {
+    pub(crate) fn advance(mut self, desk: &mut OwnerState, at: Moment) -> Option<Self> {
         let (mut bytes, mut events) = (0, Vec::new());
         for targets in self.targets[self.done..].chunk_by(|one, next| one.0 == next.0) {
             if bytes >= BYTES_PER_TURN {
@@ -112,15 +117,15 @@ impl BatchFanout {
                 let up_to_its_last = (all << bits.leading_zeros()).count_ones();
                 known.last_sequence = known.last_sequence.max(session.log.next() + u64::from(up_to_its_last) - 1);
             }
-            if let Some(row) = rows::reserve(session) {
-                desk.ledger.keep(Edit::SaveSession(row));
+            if let Some(row) = rows::reserve_sequences(session) {
+                desk.ledger.add_retried_edit(Edit::SaveSession(row));
             }
             events.clear();
             events.extend(self.events.iter().enumerate().filter(|(bit, _)| (all >> bit) & 1 == 1).map(|(_, one)| one));
             let packed = (events.len() == self.events.len()).then_some(&self.packed);
             bytes += desk.book.append_batch(to, &events, packed, at.now);
             desk.spent += events.len();
-            desk.book.review(to);
+            desk.book.refresh_session(to);
         }
         (self.done < self.targets.len()).then_some(self)
     }
@@ -128,7 +133,7 @@ impl BatchFanout {
 
 /// Returns whether an event may join a batch: it does not expire, is not rejected, and asks the relay for nothing but
 /// the renewal of a lease.
-pub(crate) fn is_plain(event: &SessionEvent, origin: &Origin) -> bool {
+pub(crate) fn is_batchable(event: &SessionEvent, origin: &Origin) -> bool {
     let is_of_tenant = event.member(EventMember::TenantId).is_none_or(|named| Some(named) == origin.tenant.as_deref());
     let asks = event.kind() == "event.dead_lettered" || event.receipt().is_overflowing();
     event.is_trackable() && !asks && event.expires_at().is_none() && is_of_tenant

@@ -9,14 +9,14 @@
 
 use std::borrow::Cow;
 
-use super::{named, queue_name, stored_options};
-use crate::protocol::moment::{Moment, milliseconds};
+use super::{find_by_id, queue_name, stored_options};
+use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::SessionRef;
-use crate::sessions::owner::book::session::{OpenSession, SessionSubscription, SupersededRequest};
-use crate::sessions::owner::desk::Desk;
 use crate::sessions::owner::ledger::rows;
 use crate::sessions::owner::matching::SubscriptionRef;
+use crate::sessions::owner::session_table::session::{OpenSession, SessionSubscription, SupersededRequest};
+use crate::sessions::owner::state::OwnerState;
 use crate::store::{Edit, SubscriptionRow};
 use crate::wire::json::value_at;
 
@@ -26,32 +26,37 @@ pub(crate) const SUPERSEDED: &str = "superseded";
 const SUPERSEDED_MAX: usize = 8;
 
 /// Gives a subscription the options of `request`, which differ from its current ones.
-pub(super) fn update(desk: &mut Desk, at: Moment, of: SubscriptionRef, request: &SessionEvent) {
-    desk.subscribers.index_ids(&desk.book, of, false);
+pub(super) fn update_options(desk: &mut OwnerState, at: Moment, of: SubscriptionRef, request: &SessionEvent) {
+    desk.subscribers.update_id_index(&desk.book, of, false);
     let posted = request.payload().text;
     let Some(session) = desk.book.get(of.session) else { return };
     let Some(known) = session.subscriptions.get(&of.number) else { return };
-    let id = if queue_name(posted).is_some() || (expects_one_id(posted) && expects_one_id(&known.posted)) {
+    let id = if queue_name(posted).is_some() || (has_single_id_option(posted) && has_single_id_option(&known.posted)) {
         known.id.clone()
     } else {
-        let earlier = find_superseded(session, of.number, posted).and_then(|index| remove(desk, of.session, index));
+        let earlier =
+            find_superseded(session, of.number, posted).and_then(|index| remove_superseded(desk, of.session, index));
         earlier.map_or_else(|| desk.announcer.id("sub", at.time).into(), |earlier| earlier.id)
     };
     let (source, row) = (request.source().into(), 0);
-    let replaced =
-        install(desk, at, of, SupersededRequest { subscription: of.number, row, id, source, posted: posted.into() });
+    let replaced = replace_current_request(
+        desk,
+        at,
+        of,
+        SupersededRequest { subscription: of.number, row, id, source, posted: posted.into() },
+    );
     match replaced {
-        Some(replaced) if !expects_one_id(posted) => supersede(desk, at, of, replaced),
+        Some(replaced) if !has_single_id_option(posted) => store_superseded(desk, at, of, replaced),
         _ => drop_superseded(desk, of),
     }
-    desk.subscribers.index_ids(&desk.book, of, true);
+    desk.subscribers.update_id_index(&desk.book, of, true);
 }
 
 /// Cancels the request with this id. Returns its subscription's number if that must end, because it has no other
 /// request. Otherwise the newest remaining request sets the options.
-pub(crate) fn cancel(desk: &mut Desk, at: Moment, session: SessionRef, id: &str) -> Option<u32> {
+pub(crate) fn cancel_request(desk: &mut OwnerState, at: Moment, session: SessionRef, id: &str) -> Option<u32> {
     let open = desk.book.get(session)?;
-    let Some(number) = named(open, id) else {
+    let Some(number) = find_by_id(open, id) else {
         let number = open.superseded.iter().find(|request| *request.id == *id)?.subscription;
         if !open.subscriptions.get(&number)?.is_over {
             withdraw_superseded(desk, SubscriptionRef { session, number }, id);
@@ -62,43 +67,43 @@ pub(crate) fn cancel(desk: &mut Desk, at: Moment, session: SessionRef, id: &str)
         return Some(number);
     };
     let of = SubscriptionRef { session, number };
-    desk.subscribers.index_ids(&desk.book, of, false);
-    let newest = remove(desk, session, index)?;
-    install(desk, at, of, newest);
-    desk.subscribers.index_ids(&desk.book, of, true);
+    desk.subscribers.update_id_index(&desk.book, of, false);
+    let newest = remove_superseded(desk, session, index)?;
+    replace_current_request(desk, at, of, newest);
+    desk.subscribers.update_id_index(&desk.book, of, true);
     None
 }
 
 /// Removes the superseded request with this id from a subscription that has not ended. Returns whether there was one.
-pub(crate) fn withdraw_superseded(desk: &mut Desk, of: SubscriptionRef, id: &str) -> bool {
+pub(crate) fn withdraw_superseded(desk: &mut OwnerState, of: SubscriptionRef, id: &str) -> bool {
     let session = desk.book.get(of.session);
     let Some(index) = session.and_then(|session| session.superseded.iter().position(|one| *one.id == *id)) else {
         return false;
     };
-    desk.subscribers.index_ids(&desk.book, of, false);
-    remove(desk, of.session, index);
-    desk.subscribers.index_ids(&desk.book, of, true);
+    desk.subscribers.update_id_index(&desk.book, of, false);
+    remove_superseded(desk, of.session, index);
+    desk.subscribers.update_id_index(&desk.book, of, true);
     true
 }
 
 /// Removes all superseded requests of a subscription whose ids are not in the index.
-pub(crate) fn drop_superseded(desk: &mut Desk, of: SubscriptionRef) {
+pub(crate) fn drop_superseded(desk: &mut OwnerState, of: SubscriptionRef) {
     while let Some(session) = desk.book.get(of.session)
         && let Some(index) = session.superseded.iter().position(|request| request.subscription == of.number)
     {
-        remove(desk, of.session, index);
+        remove_superseded(desk, of.session, index);
     }
 }
 
 /// Restores a superseded request after a restart. Its subscription must have been restored.
-pub(crate) fn restore(desk: &mut Desk, of: SessionRef, row: SubscriptionRow) {
+pub(crate) fn restore_superseded(desk: &mut OwnerState, of: SessionRef, row: SubscriptionRow) {
     let Some(session) = desk.book.get_mut(of) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let number = u32::try_from(row.last_sequence).ok().filter(|number| session.subscriptions.contains_key(number));
     let Some(number) = number else { return };
     let (id, source, posted) = (row.id.into(), row.source.into(), row.filter.into());
-    push(session, SupersededRequest { subscription: number, row: row.number, id, source, posted });
-    desk.subscribers.index_ids(&desk.book, SubscriptionRef { session: of, number }, true);
+    push_superseded(session, SupersededRequest { subscription: number, row: row.number, id, source, posted });
+    desk.subscribers.update_id_index(&desk.book, SubscriptionRef { session: of, number }, true);
 }
 
 /// Returns the index of the superseded request that has the same options as the payload `posted`.
@@ -109,15 +114,15 @@ pub(super) fn find_superseded(session: &OpenSession, number: u32, posted: &str) 
     })
 }
 
-fn expects_one_id(posted: &str) -> bool {
+fn has_single_id_option(posted: &str) -> bool {
     value_at(posted, 0).is_some_and(|payload| {
-        ["queue", "prefetch", "ack_timeout_ms"].iter().any(|name| payload.present(name).is_some())
+        ["queue", "prefetch", "ack_timeout_ms"].iter().any(|name| payload.non_null_member(name).is_some())
     })
 }
 
 /// Makes `request` the current one of its subscription. Returns the request that it replaces.
-fn install(
-    desk: &mut Desk,
+fn replace_current_request(
+    desk: &mut OwnerState,
     at: Moment,
     of: SubscriptionRef,
     mut request: SupersededRequest,
@@ -129,46 +134,46 @@ fn install(
     std::mem::swap(&mut known.source, &mut request.source);
     std::mem::swap(&mut known.posted, &mut request.posted);
     session.subscription_bytes += known.bytes();
-    session.deliveries.configure(of.number, stored_options(&known.posted, known.mode), at.now);
+    session.deliveries.set_subscription_options(of.number, stored_options(&known.posted, known.mode), at.now);
     desk.spent += session.deliveries.count(of.number);
-    desk.ledger.keep(Edit::SaveSubscription(rows::subscription(session.incarnation, of.number, known)));
+    desk.ledger.add_retried_edit(Edit::SaveSubscription(rows::subscription(session.incarnation, of.number, known)));
     Some(request)
 }
 
 /// Keeps and stores a request that has been replaced.
-fn supersede(desk: &mut Desk, at: Moment, of: SubscriptionRef, mut request: SupersededRequest) {
+fn store_superseded(desk: &mut OwnerState, at: Moment, of: SubscriptionRef, mut request: SupersededRequest) {
     let Some(session) = desk.book.get_mut(of.session) else { return };
     request.row = session.next_subscription;
     session.next_subscription += 1;
-    desk.ledger.keep(Edit::SaveSubscription(SubscriptionRow {
+    desk.ledger.add_retried_edit(Edit::SaveSubscription(SubscriptionRow {
         session: session.incarnation,
         number: request.row,
         id: request.id.to_string(),
         source: request.source.to_string(),
         filter: request.posted.to_string(),
         mode: Cow::Borrowed(SUPERSEDED),
-        created_at_ms: milliseconds(at.time),
+        created_at_ms: unix_millis(at.time),
         last_sequence: of.number.into(),
     }));
-    push(session, request);
+    push_superseded(session, request);
     let is_own = |request: &SupersededRequest| request.subscription == of.number;
     if session.superseded.iter().filter(|request| is_own(request)).count() > SUPERSEDED_MAX
         && let Some(oldest) = session.superseded.iter().position(is_own)
     {
-        remove(desk, of.session, oldest);
+        remove_superseded(desk, of.session, oldest);
     }
 }
 
-fn push(session: &mut OpenSession, request: SupersededRequest) {
-    session.subscription_bytes += SessionSubscription::bytes_of(&request.posted, &request.source);
+fn push_superseded(session: &mut OpenSession, request: SupersededRequest) {
+    session.subscription_bytes += SessionSubscription::bytes_for_request(&request.posted, &request.source);
     session.superseded.push(request);
 }
 
 /// Removes a superseded request from memory and from the database.
-fn remove(desk: &mut Desk, of: SessionRef, index: usize) -> Option<SupersededRequest> {
+fn remove_superseded(desk: &mut OwnerState, of: SessionRef, index: usize) -> Option<SupersededRequest> {
     let session = desk.book.get_mut(of)?;
     let request = session.superseded.remove(index);
-    session.subscription_bytes -= SessionSubscription::bytes_of(&request.posted, &request.source);
-    desk.ledger.keep(Edit::DropSubscription { session: session.incarnation, subscription: request.row });
+    session.subscription_bytes -= SessionSubscription::bytes_for_request(&request.posted, &request.source);
+    desk.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: request.row });
     Some(request)
 }

@@ -15,30 +15,30 @@ impl World {
     /// are on the publisher's core or on another.
     pub(in crate::sessions::simulation) fn fail_first_commit_of_a_post(&mut self) {
         self.limits = Limits::default();
-        self.crash();
+        self.crash_and_restart();
         self.post(WORKER, |world, body| {
             for unique in 0..SUBSCRIPTIONS {
                 let filter = format!(r#"{{"types":["task.*","unique.n{unique}"],"delivery_mode":"at_least_once"}}"#);
-                world.write(body, WORKER, "subscription.requested", &filter, "");
+                world.append_event(body, WORKER, "subscription.requested", &filter, "");
             }
         });
         self.post(PUBLISHER, |_, _| {});
-        self.answer_all();
+        self.complete_all_posts();
 
         self.post(PUBLISHER, |world, body| {
-            (0..EVENTS).for_each(|_| _ = world.write(body, PUBLISHER, "task.started", "1", ""));
+            (0..EVENTS).for_each(|_| _ = world.append_event(body, PUBLISHER, "task.started", "1", ""));
         });
-        self.machine.rest(&mut self.random);
-        self.store.fail(true);
+        self.machine.run_until_idle(&mut self.random);
+        self.store.set_failing(true);
         self.step_store(1);
-        self.answer_all();
+        self.complete_all_posts();
 
         let count =
             |outcome| self.sent.iter().filter(|sent| sent.kind == "task.started" && sent.outcome == outcome).count();
         let (accepted, failed) = (count(PostOutcome::Accepted), count(PostOutcome::Failed));
         assert!(accepted > 0 && failed > 0 && accepted + failed == EVENTS, "{accepted} accepted, {failed} failed");
         assert_eq!(
-            self.store.texts("SELECT sequence || ' ' || subscription FROM pending").len(),
+            self.store.query_strings("SELECT sequence || ' ' || subscription FROM pending").len(),
             accepted * SUBSCRIPTIONS
         );
     }

@@ -11,7 +11,7 @@ use crate::limits::Limits;
 use crate::protocol::Protocol;
 use crate::protocol::principal::TokenLapse;
 use crate::protocol::simulation::socket::SimRequest;
-use crate::sessions::simulation::listener::Listener;
+use crate::sessions::simulation::sse_client::SseClient;
 
 const WORKERS: usize = 3;
 const TASKS: usize = 24;
@@ -22,7 +22,7 @@ const RECONNECT_MS: u64 = 5000;
 
 struct FleetWorker {
     name: String,
-    stream: Listener,
+    stream: SseClient,
     /// The tasks that it holds. It runs the first.
     tasks: VecDeque<Value>,
     /// When the running task ends.
@@ -53,7 +53,7 @@ impl World {
     pub(in crate::sessions::simulation) fn run_fleet(&mut self, has_poison: bool) {
         let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
         self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };
-        self.crash();
+        self.crash_and_restart();
         let has_prefetch = self.random.chance(1, 2);
         let mut fleet = Fleet { workers: Vec::new(), started: 0, has_prefetch, runs: [0; TASKS], retries: Vec::new() };
         let mut posted = 0;
@@ -62,51 +62,51 @@ impl World {
                 self.start_worker(&mut fleet);
             }
             for _ in 0..self.random.index(5).min(TASKS - posted) {
-                self.produce(&mut fleet, posted);
+                self.produce_task(&mut fleet, posted);
                 posted += 1;
             }
             self.retry_posts(&mut fleet);
             match self.random.below(16) {
                 0 | 1 => self.drain_worker(&mut fleet),
                 2 => self.restart_with_busy_workers(&mut fleet),
-                3 | 4 => self.cut_streams(&mut fleet),
+                3 | 4 => self.disconnect_worker_streams(&mut fleet),
                 _ => {}
             }
             let mut step_ms = self.random.below(STEP_MS);
             for mut worker in std::mem::take(&mut fleet.workers) {
-                if self.work(&mut worker, &mut fleet.runs, has_poison) {
+                if self.step_worker(&mut worker, &mut fleet.runs, has_poison) {
                     fleet.workers.push(worker);
                 } else {
                     let _unseen = self.machine.disconnect(worker.stream.at);
-                    self.catch_up();
+                    self.run_due_work();
                     // The relay notices a crash only after the reconnect time, and a restart before that would hide it.
                     step_ms = step_ms.max(RECONNECT_MS);
                 }
             }
-            if posted == TASKS && self.store.rows("pending") == 0 {
+            if posted == TASKS && self.store.count_rows("pending") == 0 {
                 break;
             }
             self.clock += step_ms;
-            self.catch_up();
+            self.run_due_work();
         }
         let expected = std::array::from_fn(|task| if has_poison && task as u64 == POISON { 3 } else { 1 });
-        let subscriptions = self.store.texts("SELECT id FROM subscription WHERE mode != 'superseded'").len();
-        assert_eq!((fleet.runs, self.store.rows("pending"), subscriptions), (expected, 0, 1));
-        let dead = self.store.texts("SELECT payload -> '$.original_event.payload.task' FROM dead_letter");
+        let subscriptions = self.store.query_strings("SELECT id FROM subscription WHERE mode != 'superseded'").len();
+        assert_eq!((fleet.runs, self.store.count_rows("pending"), subscriptions), (expected, 0, 1));
+        let dead = self.store.query_strings("SELECT payload -> '$.original_event.payload.task' FROM dead_letter");
         assert_eq!(dead, has_poison.then(|| POISON.to_string()).into_iter().collect());
     }
 
     /// Checks that a worker whose stream the relay closes keeps its task for one ack timeout, and loses no attempt.
-    pub(in crate::sessions::simulation) fn dismiss_a_busy_worker(&mut self, lapse: Option<TokenLapse>) {
+    pub(in crate::sessions::simulation) fn disconnect_a_busy_worker(&mut self, lapse: Option<TokenLapse>) {
         self.limits = Limits::default();
-        self.crash();
+        self.crash_and_restart();
         let mut fleet =
             Fleet { workers: Vec::new(), started: 0, has_prefetch: false, runs: [0; TASKS], retries: Vec::new() };
         self.start_worker(&mut fleet);
-        assert_eq!(self.send("boss", &[event("task.submitted", "task", json!({}))]), 202);
+        assert_eq!(self.post_and_await_status("boss", &[event("task.submitted", "task", json!({}))]), 202);
         self.start_worker(&mut fleet);
         let [busy, idle] = &mut fleet.workers[..] else { unreachable!() };
-        self.receive(busy);
+        self.receive_tasks(busy);
         assert_eq!(busy.tasks.len(), 1);
 
         let core = &mut self.machine.cores[busy.stream.at.core];
@@ -115,13 +115,13 @@ impl World {
             None => core.protocol.dismiss(&mut core.out, busy.stream.at.conn),
         }
         let _unseen = self.machine.disconnect(busy.stream.at);
-        self.catch_up();
-        self.receive(idle);
+        self.run_due_work();
+        self.receive_tasks(idle);
         assert!(idle.tasks.is_empty(), "the task may still be running");
 
         self.clock += 31_000;
-        self.catch_up();
-        self.receive(idle);
+        self.run_due_work();
+        self.receive_tasks(idle);
         let attempts: Vec<_> = idle.tasks.iter().map(|task| task["delivery"]["attempt"].as_u64()).collect();
         assert_eq!(attempts, [Some(1)]);
     }
@@ -129,46 +129,46 @@ impl World {
     /// Checks that the relay ends the stream of a worker that stays silent, and that reconnecting gets it tasks again.
     pub(in crate::sessions::simulation) fn freeze_the_only_worker(&mut self) {
         self.limits = Limits::default();
-        self.crash();
+        self.crash_and_restart();
         let mut fleet =
             Fleet { workers: Vec::new(), started: 0, has_prefetch: true, runs: [0; TASKS], retries: Vec::new() };
         self.start_worker(&mut fleet);
         let tasks: Vec<_> = (0..9).map(|number| event("task.submitted", &number.to_string(), json!({}))).collect();
-        assert_eq!(self.send("boss", &tasks), 202);
+        assert_eq!(self.post_and_await_status("boss", &tasks), 202);
         let frozen = &mut fleet.workers[0];
         for _ in 0..20 {
             self.clock += 10_000;
-            self.catch_up();
+            self.run_due_work();
         }
-        self.receive(frozen);
+        self.receive_tasks(frozen);
         assert_eq!(frozen.tasks.len(), 3, "its prefetch, and one task that tests whether it is alive");
         assert!(self.machine.socket(frozen.stream.at).unwrap().is_closing());
-        assert_eq!(self.store.rows("dead_letter"), 0);
+        assert_eq!(self.store.count_rows("dead_letter"), 0);
 
         let _unseen = self.machine.disconnect(frozen.stream.at);
         frozen.tasks.clear();
         frozen.stream = self.open_stream(&frozen.name);
-        self.receive(frozen);
+        self.receive_tasks(frozen);
         assert_eq!(frozen.tasks.len(), 2);
     }
 
     /// Posts events and returns the status, after the relay has done everything that is due.
-    pub(super) fn send(&mut self, session: &str, events: &[Value]) -> u16 {
+    pub(super) fn post_and_await_status(&mut self, session: &str, events: &[Value]) -> u16 {
         let opened = event("session.opened", "open", json!({}));
         let body: String = std::iter::once(&opened).chain(events).map(|event| format!("{event}\n")).collect();
         let line = format!("POST /aep/events?session_id={session}");
         let at =
             self.connect(SimRequest::with_body(&line, "Content-Type: application/x-ndjson\r\n", [body.into_bytes()]));
-        self.catch_up();
+        self.run_due_work();
         let response = self.machine.socket(at).unwrap().answers.pop_front().unwrap();
         let _unseen = self.machine.disconnect(at);
         response.status
     }
 
-    pub(super) fn open_stream(&mut self, name: &str) -> Listener {
+    pub(super) fn open_stream(&mut self, name: &str) -> SseClient {
         let at = self.connect(SimRequest::new(&format!("GET /aep/events?session_id=fleet&worker_id={name}"), ""));
-        self.catch_up();
-        Listener::new(at, 0, None)
+        self.run_due_work();
+        SseClient::new(at, 0, None)
     }
 
     /// Starts a worker, whose options differ from those of the last one.
@@ -179,13 +179,13 @@ impl World {
             "types": "task.submitted", "delivery_mode": "at_least_once", "distribution": "shared",
             "max_in_flight": 8 + fleet.started, "prefetch": fleet.has_prefetch.then_some(1 + fleet.started % 2)
         });
-        assert_eq!(self.send("fleet", &[event("subscription.requested", &name, options)]), 202);
+        assert_eq!(self.post_and_await_status("fleet", &[event("subscription.requested", &name, options)]), 202);
         let stream = self.open_stream(&name);
         fleet.workers.push(FleetWorker { name, stream, tasks: VecDeque::new(), busy_until: None, is_draining: false });
     }
 
     /// Posts a task. Two producers use the same ids, and the first POST may fail.
-    fn produce(&mut self, fleet: &mut Fleet, number: usize) {
+    fn produce_task(&mut self, fleet: &mut Fleet, number: usize) {
         let duration = if self.random.chance(1, 5) { 60_000 + self.random.below(300_000) } else { 0 };
         let mut task = event("task.submitted", &(number / 2).to_string(), json!({"task": number, "ms": duration}));
         (task["source"], task["task_id"]) = (json!(format!("p{}", number % 2)), json!(format!("job{number}")));
@@ -193,12 +193,12 @@ impl World {
         if self.random.chance(1, 4) {
             self.post_to_a_failing_store(&task);
         }
-        assert_eq!(self.send("boss", &[task]), 202);
+        assert_eq!(self.post_and_await_status("boss", &[task]), 202);
     }
 
     /// Posts a task twice. The commit of the first copy fails, and the next succeeds. No worker may get either.
     fn post_to_a_failing_store(&mut self, task: &Value) {
-        assert_eq!(self.send("boss", &[]), 202);
+        assert_eq!(self.post_and_await_status("boss", &[]), 202);
         let posts = [(); 2].map(|()| {
             let body = [task.to_string().into_bytes()];
             let at = self.connect(SimRequest::with_body(
@@ -206,12 +206,12 @@ impl World {
                 "Content-Type: application/json\r\n",
                 body,
             ));
-            self.machine.rest(&mut self.random);
+            self.machine.run_until_idle(&mut self.random);
             at
         });
-        self.store.fail(true);
+        self.store.set_failing(true);
         self.step_store(1);
-        self.catch_up();
+        self.run_due_work();
         for at in posts {
             assert_eq!(self.machine.socket(at).unwrap().answers.pop_front().unwrap().status, 500);
             let _unseen = self.machine.disconnect(at);
@@ -224,19 +224,19 @@ impl World {
         fleet.retries.retain(|(first, task)| self.clock < first + 110_000 && !is_dead(task));
         let again: Vec<_> =
             fleet.retries.iter().filter(|_| self.random.chance(1, 4)).map(|(_, task)| task.clone()).collect();
-        assert_eq!(self.send("boss", &again), 202);
+        assert_eq!(self.post_and_await_status("boss", &again), 202);
     }
 
     fn drain_worker(&mut self, fleet: &mut Fleet) {
         let Some(worker) = fleet.workers.iter_mut().find(|worker| !worker.is_draining) else { return };
         worker.is_draining = true;
         let drain = event("session.heartbeat", "drain", json!({"worker_id": worker.name, "draining": true}));
-        assert_eq!(self.send("fleet", &[drain]), 202);
+        assert_eq!(self.post_and_await_status("fleet", &[drain]), 202);
     }
 
     /// Restarts the relay while the workers keep running. They reconnect in reverse order.
     fn restart_with_busy_workers(&mut self, fleet: &mut Fleet) {
-        fleet.workers.iter_mut().for_each(|worker| self.receive(worker));
+        fleet.workers.iter_mut().for_each(|worker| self.receive_tasks(worker));
         eprintln!("{} ms: the relay restarts", self.clock);
         self.restart();
         self.clock += self.random.below(5000);
@@ -247,13 +247,13 @@ impl World {
     }
 
     /// Cuts the streams of the workers that are not draining. They reconnect within the reconnect time.
-    fn cut_streams(&mut self, fleet: &mut Fleet) {
-        fleet.workers.iter_mut().for_each(|worker| self.receive(worker));
+    fn disconnect_worker_streams(&mut self, fleet: &mut Fleet) {
+        fleet.workers.iter_mut().for_each(|worker| self.receive_tasks(worker));
         eprintln!("{} ms: the streams are cut", self.clock);
         for worker in fleet.workers.iter().filter(|worker| !worker.is_draining) {
             let _unseen = self.machine.disconnect(worker.stream.at);
         }
-        self.catch_up();
+        self.run_due_work();
         self.clock += self.random.below(RECONNECT_MS - 1000);
         for worker in fleet.workers.iter_mut().filter(|worker| !worker.is_draining) {
             let held: Vec<_> = worker.tasks.iter().map(|task| task["delivery"]["sequence"].to_string()).collect();
@@ -261,7 +261,7 @@ impl World {
         }
     }
 
-    fn receive(&mut self, worker: &mut FleetWorker) {
+    fn receive_tasks(&mut self, worker: &mut FleetWorker) {
         let received = std::mem::take(&mut self.machine.socket(worker.stream.at).unwrap().received);
         let tasks = worker.stream.parse(&received).into_iter().filter(|message| message.kind == "task.submitted");
         for task in tasks.map(|message| serde_json::from_str::<Value>(&message.data).unwrap()) {
@@ -271,9 +271,9 @@ impl World {
     }
 
     /// Lets a worker finish, start or report on tasks. Returns false if it exits or crashes.
-    fn work(&mut self, worker: &mut FleetWorker, runs: &mut [usize], has_poison: bool) -> bool {
+    fn step_worker(&mut self, worker: &mut FleetWorker, runs: &mut [usize], has_poison: bool) -> bool {
         loop {
-            self.receive(worker);
+            self.receive_tasks(worker);
             if worker.is_draining && worker.busy_until.is_none() {
                 return false;
             }
@@ -290,11 +290,11 @@ impl World {
                 let mut progress = event("task.progress", "progress", json!({}));
                 let (member, name) = self.random.pick(&[("causation_id", "id"), ("task_id", "task_id")]);
                 progress[member] = task[name].clone();
-                assert_eq!(self.send("fleet", &[progress]), 202);
+                assert_eq!(self.post_and_await_status("fleet", &[progress]), 202);
                 return true;
             }
             let ack = json!({"acknowledged_event_id": task["id"], "sequence": task["delivery"]["sequence"]});
-            assert_eq!(self.send("fleet", &[event("event.acknowledged", "ack", ack)]), 202);
+            assert_eq!(self.post_and_await_status("fleet", &[event("event.acknowledged", "ack", ack)]), 202);
             worker.tasks.pop_front();
             worker.busy_until = None;
         }

@@ -1,10 +1,10 @@
 //! The requests that simulated clients post.
 
 use super::{Post, World};
-use crate::protocol::moment::date_time;
+use crate::protocol::moment::format_rfc3339;
 use crate::protocol::simulation::socket::SimRequest;
-use crate::sessions::simulation::listener::Place;
-use crate::sessions::simulation::model::{PostOutcome, Sent, Subscription, number};
+use crate::sessions::simulation::model::{PostOutcome, PostedEvent, Subscription, event_index_from_id};
+use crate::sessions::simulation::sse_client::ParsedCursor;
 use crate::store::Edit;
 
 const KINDS: [&str; 3] = ["task.started", "task.failed", "tool.call.started"];
@@ -19,7 +19,7 @@ pub(super) const QUEUES: [&str; 4] = [
 
 impl World {
     /// Appends an event to `body` and returns its index.
-    pub(super) fn write(
+    pub(super) fn append_event(
         &mut self,
         body: &mut String,
         session: usize,
@@ -34,7 +34,7 @@ impl World {
         ));
         body.push('\n');
         let expires = more.contains("expires_at");
-        self.sent.push(Sent {
+        self.sent.push(PostedEvent {
             session,
             kind,
             begun: self.clock,
@@ -50,22 +50,22 @@ impl World {
     pub(super) fn post(&mut self, session: usize, write: impl FnOnce(&mut Self, &mut String)) {
         self.clock += 1;
         let (mut body, first) = (String::new(), self.sent.len());
-        self.write(&mut body, session, "session.opened", "{}", "");
+        self.append_event(&mut body, session, "session.opened", "{}", "");
         write(self, &mut body);
-        let line = format!("POST /aep/events?{}", self.sessions[session].query());
+        let line = format!("POST /aep/events?{}", self.sessions[session].query_string());
         let at =
             self.connect(SimRequest::with_body(&line, "Content-Type: application/x-ndjson\r\n", [body.into_bytes()]));
         self.posts.push(Post { at, events: (first..self.sent.len()).collect(), letter: None });
     }
 
     pub(super) fn post_events(&mut self) {
-        let session = self.any_session();
+        let session = self.pick_session();
         let events = 1 + self.random.index(5);
         self.post(session, |world, body| {
             for _ in 0..events {
                 let more = world.draw_optional_members();
                 let kind = if world.random.chance(1, 15) { "custom.foo" } else { world.random.pick(&KINDS) };
-                world.write(body, session, kind, "1", &more);
+                world.append_event(body, session, kind, "1", &more);
             }
         });
     }
@@ -75,7 +75,7 @@ impl World {
         let mut more = String::new();
         if self.random.chance(1, 12) {
             let at = super::WALL_MS + self.clock + self.random.below(3000);
-            more.push_str(&format!(r#","expires_at":"{}""#, date_time(at)));
+            more.push_str(&format!(r#","expires_at":"{}""#, format_rfc3339(at)));
         }
         if self.random.chance(1, 2) {
             let (most, wait) = (1 + self.random.below(4), 10 + self.random.below(500));
@@ -91,9 +91,9 @@ impl World {
         if self.subscriptions.len() >= 12 {
             return;
         }
-        let session = self.any_session();
+        let session = self.pick_session();
         let (types, mode) = (self.random.pick(&FILTERS), self.random.pick(&MODES));
-        let places: Vec<&Place> = self.logs[session].keys().collect();
+        let places: Vec<&ParsedCursor> = self.logs[session].keys().collect();
         let wants_replay = mode != "best_effort" && !places.is_empty() && self.random.chance(2, 3);
         let after = wants_replay.then(|| self.random.pick(&places).clone());
         let from = after
@@ -105,7 +105,7 @@ impl World {
         let unique = self.subscriptions.len();
         let payload = format!(r#"{{"types":["{types}","unique.n{unique}"],"delivery_mode":"{mode}"{from}{queue}}}"#);
         self.post(session, |world, body| {
-            let request = world.write(body, session, "subscription.requested", &payload, "");
+            let request = world.append_event(body, session, "subscription.requested", &payload, "");
             let (id, created, cancelled) = (None, None, None);
             world.subscriptions.push(Subscription {
                 request,
@@ -121,9 +121,9 @@ impl World {
         });
     }
 
-    pub(super) fn close(&mut self, session: usize) {
+    pub(super) fn close_session(&mut self, session: usize) {
         self.post(session, |world, body| {
-            let closed = world.write(body, session, "session.closed", "{}", "");
+            let closed = world.append_event(body, session, "session.closed", "{}", "");
             world.sessions[session].closed = Some(closed);
             let all = world.subscriptions.iter_mut().filter(|one| one.session == session);
             all.for_each(|one| _ = one.cancelled.get_or_insert(closed));
@@ -132,7 +132,7 @@ impl World {
 
     pub(super) fn redrive(&mut self) {
         let letter = |edit: &Edit| match edit {
-            Edit::SaveDeadLetter(row) => Some((row.id.clone(), number(&row.event_id)?)),
+            Edit::SaveDeadLetter(row) => Some((row.id.clone(), event_index_from_id(&row.event_id)?)),
             _ => None,
         };
         let letters: Vec<_> = self.store.edits().iter().filter_map(letter).collect();
@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    pub(super) fn cancel(&mut self) {
+    pub(super) fn cancel_subscription(&mut self) {
         let known =
             |index: &usize| self.subscriptions[*index].id.is_some() && self.subscriptions[*index].cancelled.is_none();
         let known: Vec<usize> = (0..self.subscriptions.len()).filter(known).collect();
@@ -157,12 +157,12 @@ impl World {
         self.post(session, |world, body| {
             let payload = format!(r#"{{"subscription_id":"{id}"}}"#);
             world.subscriptions[index].cancelled =
-                Some(world.write(body, session, "subscription.cancelled", &payload, ""));
+                Some(world.append_event(body, session, "subscription.cancelled", &payload, ""));
         });
     }
 
     /// Posts up to 20 planned acks and nacks of one session.
-    pub(super) fn reply(&mut self) {
+    pub(super) fn post_planned_replies(&mut self) {
         let open: Vec<usize> = (0..self.replies.len()).filter(|reply| self.replies[*reply].sent.is_none()).collect();
         if open.is_empty() {
             return;
@@ -183,7 +183,7 @@ impl World {
                 let sequence =
                     if is_exact { format!(r#","sequence":{}"#, world.replies[reply].sequence) } else { String::new() };
                 let payload = format!(r#"{{"acknowledged_event_id":"{event}"{sequence}{more}}}"#);
-                world.replies[reply].sent = Some(world.write(body, session, kind, &payload, ""));
+                world.replies[reply].sent = Some(world.append_event(body, session, kind, &payload, ""));
             }
         });
     }

@@ -14,7 +14,7 @@ const TASKS_PER_BATCH: usize = 20;
 impl World {
     /// Disconnects all clients, and advances the clock by 1 to 61 minutes.
     pub(super) fn disconnect_all_and_wait(&mut self) {
-        (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_listener(listener));
+        (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_sse_client(listener));
         self.clock += 60_000 + self.random.below(3_600_000);
     }
 
@@ -22,58 +22,60 @@ impl World {
     pub(in crate::sessions::simulation) fn work_through_a_backlog(&mut self) {
         let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
         self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };
-        self.crash();
+        self.crash_and_restart();
         let queue = if self.random.chance(1, 3) { "" } else { self.random.pick(&QUEUES) };
         let workers = if queue.contains("shared") || queue.contains("prefetch") { 3 } else { 1 };
         let filter = format!(r#"{{"types":"task.*","delivery_mode":"at_least_once"{queue}}}"#);
         for _ in 0..workers {
-            self.post(WORKER, |world, body| _ = world.write(body, WORKER, "subscription.requested", &filter, ""));
+            self.post(WORKER, |world, body| {
+                _ = world.append_event(body, WORKER, "subscription.requested", &filter, "")
+            });
         }
-        self.answer_all();
+        self.complete_all_posts();
         self.disconnect_all_and_wait();
-        self.catch_up();
+        self.run_due_work();
         self.post_tasks();
         if self.random.chance(1, 2) {
             self.restart();
         }
-        (0..workers).for_each(|_| self.listen(WORKER, None));
+        (0..workers).for_each(|_| self.open_session_stream(WORKER, None));
         self.post_tasks();
         let mut done = BTreeSet::new();
         while done.len() < 2 * TASKS_PER_BATCH {
             assert_eq!(self.listeners.len(), workers, "no worker should be disconnected");
             // In a shared queue, a disconnection is a failure. `fleet.rs` covers those.
             if workers == 1 && self.random.chance(1, 8) {
-                self.disconnect_listener(0);
-                self.listen(WORKER, None);
-                self.catch_up();
+                self.disconnect_sse_client(0);
+                self.open_session_stream(WORKER, None);
+                self.run_due_work();
             }
             self.clock += self.random.below(20_000);
-            self.catch_up();
+            self.run_due_work();
             let tasks: Vec<_> = self.listeners.iter_mut().filter_map(|worker| worker.tasks.pop_front()).collect();
             assert!(!tasks.is_empty(), "the workers received no task after {done:?}");
             for task in tasks {
                 let ack = format!(r#"{{"acknowledged_event_id":"{task}"}}"#);
                 assert!(done.insert(task), "handled twice: {ack}");
-                self.post(WORKER, |world, body| _ = world.write(body, WORKER, "event.acknowledged", &ack, ""));
+                self.post(WORKER, |world, body| _ = world.append_event(body, WORKER, "event.acknowledged", &ack, ""));
             }
-            self.catch_up();
+            self.run_due_work();
         }
-        assert_eq!((self.store.rows("pending"), self.store.rows("subscription")), (0, 1));
+        assert_eq!((self.store.count_rows("pending"), self.store.count_rows("subscription")), (0, 1));
         assert!(!self.store.edits().iter().any(|edit| matches!(edit, Edit::SaveDeadLetter(_))));
     }
 
     fn post_tasks(&mut self) {
         self.post(PUBLISHER, |world, body| {
-            (0..TASKS_PER_BATCH).for_each(|_| _ = world.write(body, PUBLISHER, "task.started", "1", ""));
+            (0..TASKS_PER_BATCH).for_each(|_| _ = world.append_event(body, PUBLISHER, "task.started", "1", ""));
         });
-        self.catch_up();
+        self.run_due_work();
     }
 
     /// Does everything that is due by now.
-    pub(super) fn catch_up(&mut self) {
-        self.answer_all();
+    pub(super) fn run_due_work(&mut self) {
+        self.complete_all_posts();
         while self.next_deadline().is_some_and(|next| next <= self.clock) {
-            self.rest();
+            self.run_until_idle();
         }
     }
 }

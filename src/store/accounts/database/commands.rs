@@ -4,7 +4,7 @@ use uuid::Uuid;
 
 use super::{AccountsDatabase, values};
 use crate::store::accounts::ids::{CredentialId, UserId};
-use crate::store::accounts::management::{Management, ManagementResult};
+use crate::store::accounts::management::{ManagementOperation, ManagementResult};
 use crate::store::accounts::rows::Scopes;
 use crate::store::accounts::secret::SecretHash;
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
@@ -24,7 +24,7 @@ impl AccountsDatabase {
     /// # Errors
     /// The query failed.
     pub fn account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
-        let found = self.row(statements::ACCOUNT, values![name])?;
+        let found = self.query_row(statements::ACCOUNT, values![name])?;
         Ok(found.map(|mut row| row.next(SqlValue::uuid)).transpose()?.map(UserId))
     }
 
@@ -41,54 +41,61 @@ impl AccountsDatabase {
     ///
     /// # Errors
     /// The query failed.
-    pub fn end(&mut self, credential: CredentialId, is_token: bool) -> Result<bool, SqlError> {
-        self.transaction(|db| db.revoke_kind(credential, is_token))
+    pub fn revoke_token_or_key(&mut self, credential: CredentialId, is_token: bool) -> Result<bool, SqlError> {
+        self.transaction(|db| db.revoke_if_kind_matches(credential, is_token))
     }
 
     /// Runs an operation in a separate transaction.
-    pub(crate) fn manage(&mut self, operation: &Management) -> Result<ManagementResult, SqlError> {
-        self.transaction(|db| db.apply(operation))
+    pub(crate) fn apply_in_transaction(
+        &mut self,
+        operation: &ManagementOperation,
+    ) -> Result<ManagementResult, SqlError> {
+        self.transaction(|db| db.apply_operation(operation))
     }
 
     /// Runs an operation in the current transaction.
-    pub(in crate::store::accounts) fn apply(&mut self, operation: &Management) -> SqlResult<ManagementResult> {
+    pub(in crate::store::accounts) fn apply_operation(
+        &mut self,
+        operation: &ManagementOperation,
+    ) -> SqlResult<ManagementResult> {
         match operation {
-            Management::AddAccount(name) => {
+            ManagementOperation::AddAccount(name) => {
                 let added = self.insert_account(name)?;
                 Ok(added.map_or(ManagementResult::NameTaken, |user| ManagementResult::Account(user, name.clone())))
             }
-            Management::ListAccounts(range) => {
+            ManagementOperation::ListAccounts(range) => {
                 let rows = self.sql.run(statements::ACCOUNTS, values![&*range.after, range.limit as i64])?;
                 let account = |mut row: SqlRow| Ok((UserId(row.next(SqlValue::uuid)?), row.next(SqlValue::text)?));
                 rows.into_iter().map(account).collect::<SqlResult<_>>().map(ManagementResult::Accounts)
             }
-            Management::DeleteAccount(account) => self.with_account(account, |db, user| {
-                db.cut_off_jwts(account)?;
+            ManagementOperation::DeleteAccount(account) => self.with_account(account, |db, user| {
+                db.reject_earlier_jwts(account)?;
                 db.revoke_all(user)?;
                 for statement in statements::DELETE_ACCOUNT {
                     db.sql.run(statement, values![user.0])?;
                 }
                 Ok(ManagementResult::Done)
             }),
-            Management::Issue { account, scopes, lifetime } => self.with_account(account, |db, user| {
+            ManagementOperation::Issue { account, scopes, lifetime } => self.with_account(account, |db, user| {
                 let (credential, secret) = db.issue_credential(user, *scopes, *lifetime)?;
                 Ok(ManagementResult::Issued(credential, secret))
             }),
-            Management::ListCredentials { account, is_token, range } => self.with_account(account, |db, user| {
-                db.list_credentials(user, *is_token, range).map(ManagementResult::Credentials)
-            }),
-            Management::Revoke { credential, is_token } => {
-                let found = self.revoke_kind(*credential, *is_token)?;
+            ManagementOperation::ListCredentials { account, is_token, range } => self
+                .with_account(account, |db, user| {
+                    db.list_credentials(user, *is_token, range).map(ManagementResult::Credentials)
+                }),
+            ManagementOperation::Revoke { credential, is_token } => {
+                let found = self.revoke_if_kind_matches(*credential, *is_token)?;
                 Ok(if found { ManagementResult::Done } else { ManagementResult::NoSuchCredential })
             }
-            Management::RevokeAll(account) => self.with_account(account, |db, user| {
-                db.cut_off_jwts(account)?;
+            ManagementOperation::RevokeAll(account) => self.with_account(account, |db, user| {
+                db.reject_earlier_jwts(account)?;
                 db.revoke_all(user).map(ManagementResult::Revoked)
             }),
-            Management::ListPushTokens(user) => self.push_tokens(*user).map(ManagementResult::PushTokens),
-            Management::DropPushTokens(tokens) => {
+            ManagementOperation::ListPushTokens(user) => self.push_tokens(*user).map(ManagementResult::PushTokens),
+            ManagementOperation::DropPushTokens(tokens) => {
                 for token in tokens {
-                    let hash = SecretHash::of(token.token.as_bytes()).hex();
+                    let hash = SecretHash::from_secret(token.token.as_bytes()).hex();
                     self.sql.run(statements::DROP_DEAD_PUSH_TOKEN, values![&*hash])?;
                 }
                 Ok(ManagementResult::Done)
@@ -98,7 +105,7 @@ impl AccountsDatabase {
 
     fn insert_account(&mut self, name: &str) -> SqlResult<Option<UserId>> {
         let user = Uuid::new_v4();
-        Ok(self.row(statements::ADD_ACCOUNT, values![user, name])?.map(|_| UserId(user)))
+        Ok(self.query_row(statements::ADD_ACCOUNT, values![user, name])?.map(|_| UserId(user)))
     }
 
     fn with_account(

@@ -9,7 +9,7 @@ use super::{AccountsDatabase, now_ms, values};
 use crate::store::accounts::ids::{CredentialId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
 use crate::store::accounts::management::{CredentialRow, ListRange};
-use crate::store::accounts::rows::{Bearer, Scopes, is_keepable};
+use crate::store::accounts::rows::{Caller, Scopes, is_storable_text};
 use crate::store::accounts::secret::{SecretHash, generate, hashes_equal};
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
@@ -35,20 +35,20 @@ impl AccountsDatabase {
         lifetime: Option<Duration>,
     ) -> SqlResult<(CredentialRow, String)> {
         let now = now_ms();
-        let epoch = self.prepare_issue(user, now)?;
+        let epoch = self.lock_account_and_prune_credentials(user, now)?;
         let secret = generate().map_err(|error| SqlError::Failed(error.to_string()))?;
-        let (id, hash) = (Uuid::new_v4(), SecretHash::of(secret.as_bytes()).hex());
+        let (id, hash) = (Uuid::new_v4(), SecretHash::from_secret(secret.as_bytes()).hex());
         let expiry = lifetime.map(|lifetime| now + lifetime.as_millis() as i64);
         let (is_token, scopes) = (scopes.is_none(), scopes.unwrap_or(Scopes::ALL));
         let Scopes { rpc, read, write } = scopes;
-        let values = values![id, user.0, hash_start(&hash), &*hash, is_token, rpc, read, write, epoch, now, expiry];
+        let values = values![id, user.0, hash_prefix(&hash), &*hash, is_token, rpc, read, write, epoch, now, expiry];
         self.sql.run(statements::ADD_CREDENTIAL, values)?;
         Ok((CredentialRow { id: CredentialId(id), scopes, issued_at_ms: Some(now), expires_at_ms: expiry }, secret))
     }
 
     /// Locks an account and deletes its expired credentials. Returns its epoch.
-    fn prepare_issue(&mut self, user: UserId, now: i64) -> SqlResult<i64> {
-        let account = self.row(statements::LOCK_ACCOUNT, values![user.0])?;
+    fn lock_account_and_prune_credentials(&mut self, user: UserId, now: i64) -> SqlResult<i64> {
+        let account = self.query_row(statements::LOCK_ACCOUNT, values![user.0])?;
         let epoch = account.ok_or_else(|| SqlError::Failed("no such account".to_owned()))?.next(SqlValue::integer)?;
         for statement in statements::PURGE_EXPIRED {
             self.sql.run(statement, values![user.0, now, now - EXPIRED_JWT_KEPT_MS])?;
@@ -63,19 +63,19 @@ impl AccountsDatabase {
         credential: CredentialId,
         expires_ms: u64,
         jwt: &JwtDetails,
-    ) -> SqlResult<Option<Bearer>> {
-        let bearer = |user| Some(Bearer { user, credential, scopes: Scopes::ALL, is_signed_in: true });
-        if let Some(mut known) = self.row(statements::CREDENTIAL_ACCOUNT, values![credential.0])? {
+    ) -> SqlResult<Option<Caller>> {
+        let bearer = |user| Some(Caller { user, credential, scopes: Scopes::ALL, is_signed_in: true });
+        if let Some(mut known) = self.query_row(statements::CREDENTIAL_ACCOUNT, values![credential.0])? {
             return Ok(bearer(UserId(known.next(SqlValue::uuid)?)));
         }
         let (now, expiry) = (now_ms(), expires_ms.min(EXPIRY_MS_MAX) as i64);
         // `iat` is rounded down to seconds. A JWT from the same second as a deletion or revocation counts as issued
         // after it.
         let issued_before = jwt.issued_ms.map_or(i64::MAX, |issued| issued.min(EXPIRY_MS_MAX) as i64 + 1000);
-        if self.row(statements::JWT_CUTOFF, values![&*name_hash(name), issued_before])?.is_some() {
+        if self.query_row(statements::JWT_CUTOFF, values![&*name_hash(name), issued_before])?.is_some() {
             return Ok(None);
         }
-        if expiry <= now || self.row(statements::ADD_USED_JWT, values![credential.0, expiry])?.is_none() {
+        if expiry <= now || self.query_row(statements::ADD_USED_JWT, values![credential.0, expiry])?.is_none() {
             return Ok(None);
         }
         self.sql.run(statements::PURGE_USED_JWTS, values![now])?;
@@ -83,8 +83,8 @@ impl AccountsDatabase {
         let user = self
             .account(name)?
             .ok_or_else(|| SqlError::Failed("the account was deleted while this request was in progress".to_owned()))?;
-        let current_epoch = self.prepare_issue(user, now)?;
-        let epoch = match self.row(statements::FIRST_DELETION_SINCE, values![user.0, issued_before])? {
+        let current_epoch = self.lock_account_and_prune_credentials(user, now)?;
+        let epoch = match self.query_row(statements::FIRST_DELETION_SINCE, values![user.0, issued_before])? {
             Some(mut deletion) => deletion.next(SqlValue::integer)? - 1,
             None => current_epoch,
         };
@@ -93,14 +93,14 @@ impl AccountsDatabase {
             statements::ADD_CREDENTIAL,
             values![credential.0, user.0, "", "", true, true, true, true, epoch, now, expiry],
         )?;
-        if let Some(id) = jwt.id.as_deref().filter(|id| is_keepable(id, JWT_ID_BYTES_MAX)) {
+        if let Some(id) = jwt.id.as_deref().filter(|id| is_storable_text(id, JWT_ID_BYTES_MAX)) {
             self.sql.run(statements::SET_JWT_ID, values![id, credential.0])?;
         }
         Ok(bearer(user))
     }
 
     /// Refuses the account's JWTs that were issued until now and have not signed in yet.
-    pub(super) fn cut_off_jwts(&mut self, name: &str) -> SqlResult<()> {
+    pub(super) fn reject_earlier_jwts(&mut self, name: &str) -> SqlResult<()> {
         self.sql.run(statements::ADD_JWT_CUTOFF, values![&*name_hash(name), now_ms()]).map(drop)
     }
 
@@ -114,14 +114,14 @@ impl AccountsDatabase {
     }
 
     /// Finds the valid credential whose secret has this hash.
-    pub(super) fn authenticate(&mut self, hash: &SecretHash) -> SqlResult<Option<Bearer>> {
+    pub(super) fn authenticate(&mut self, hash: &SecretHash) -> SqlResult<Option<Caller>> {
         let hash = hash.hex();
-        for mut row in self.sql.run(statements::BEARER, values![hash_start(&hash), now_ms()])? {
+        for mut row in self.sql.run(statements::BEARER, values![hash_prefix(&hash), now_ms()])? {
             if hashes_equal(&row.next(SqlValue::text)?, &hash) {
-                return Ok(Some(Bearer {
+                return Ok(Some(Caller {
                     user: UserId(row.next(SqlValue::uuid)?),
                     credential: CredentialId(row.next(SqlValue::uuid)?),
-                    scopes: scopes(&mut row)?,
+                    scopes: read_scopes(&mut row)?,
                     is_signed_in: row.next(SqlValue::boolean)?,
                 }));
             }
@@ -140,7 +140,7 @@ impl AccountsDatabase {
         let credential = |mut row: SqlRow| {
             Ok(CredentialRow {
                 id: CredentialId(row.next(SqlValue::uuid)?),
-                scopes: scopes(&mut row)?,
+                scopes: read_scopes(&mut row)?,
                 issued_at_ms: row.next(|value| Some(value.integer()))?,
                 expires_at_ms: row.next(|value| Some(value.integer()))?,
             })
@@ -150,7 +150,7 @@ impl AccountsDatabase {
 
     /// Returns the credentials among `ids` that are still valid (`true`) or are expired JWTs (`false`). Takes at most
     /// [`statements::RECHECK_BATCH`] ids.
-    pub(in crate::store::accounts) fn valid_among(
+    pub(in crate::store::accounts) fn filter_valid_credentials(
         &mut self,
         ids: &[CredentialId],
     ) -> SqlResult<BTreeMap<CredentialId, bool>> {
@@ -166,13 +166,16 @@ impl AccountsDatabase {
     }
 
     /// Revokes a credential if it is of the given kind. Returns whether it was revoked.
-    pub(super) fn revoke_kind(&mut self, credential: CredentialId, is_token: bool) -> SqlResult<bool> {
-        Ok(self.row(statements::CREDENTIAL, values![credential.0, is_token])?.is_some() && self.revoke(credential)?)
+    pub(super) fn revoke_if_kind_matches(&mut self, credential: CredentialId, is_token: bool) -> SqlResult<bool> {
+        Ok(self.query_row(statements::CREDENTIAL, values![credential.0, is_token])?.is_some()
+            && self.revoke(credential)?)
     }
 
     /// Revokes a credential. Returns whether it existed.
     pub(super) fn revoke(&mut self, credential: CredentialId) -> SqlResult<bool> {
-        let Some(mut ended) = self.row(statements::END_CREDENTIAL, values![credential.0])? else { return Ok(false) };
+        let Some(mut ended) = self.query_row(statements::END_CREDENTIAL, values![credential.0])? else {
+            return Ok(false);
+        };
         let (user, is_token) = (ended.next(SqlValue::uuid)?, ended.next(SqlValue::boolean)?);
         if is_token {
             self.sql.run(statements::DROP_TOKEN_USES, values![credential.0])?;
@@ -205,17 +208,17 @@ impl AccountsDatabase {
 
     /// Locks the revocation log, reserves `count` entries, and returns the number of the last one.
     fn advance_revocation_log(&mut self, count: i64) -> SqlResult<i64> {
-        let number = self.number(statements::COUNT_REVOCATION, values![count])?;
+        let number = self.query_integer(statements::COUNT_REVOCATION, values![count])?;
         self.sql.run(statements::DROP_REVOKED, values![number - REVOKED_MAX])?;
         Ok(number)
     }
 }
 
 fn name_hash(name: &str) -> String {
-    SecretHash::of(name.as_bytes()).hex()
+    SecretHash::from_secret(name.as_bytes()).hex()
 }
 
-fn scopes(row: &mut SqlRow) -> SqlResult<Scopes> {
+fn read_scopes(row: &mut SqlRow) -> SqlResult<Scopes> {
     Ok(Scopes {
         rpc: row.next(SqlValue::boolean)?,
         read: row.next(SqlValue::boolean)?,
@@ -223,6 +226,6 @@ fn scopes(row: &mut SqlRow) -> SqlResult<Scopes> {
     })
 }
 
-fn hash_start(hash: &str) -> &str {
+fn hash_prefix(hash: &str) -> &str {
     hash.get(..HASH_START_DIGITS).unwrap_or(hash)
 }

@@ -5,29 +5,29 @@ use std::thread::JoinHandle;
 use crossbeam_channel::{Receiver, unbounded};
 
 use super::ids::{CredentialId, DeviceId, UserId};
-use super::question::{AccountAnswer, AccountFault, AccountQuestion, AccountsTold, RegistrationFacts};
-use super::rows::{DeviceKind, DeviceNote, DeviceRow, Platform, Presence, PushToken, Scopes};
+use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, AccountsMessage, RegistrationFacts};
+use super::rows::{DeviceKind, DeviceRow, DeviceStateChange, Platform, Presence, PushToken, Scopes};
 use super::secret::SecretHash;
 use super::sql::SqlValue;
 use super::version::ProtocolVersion;
 use super::*;
 use crate::engine::service::CoreId;
-use crate::store::tests::{Scratch, ScratchSchema};
+use crate::store::tests::{ScratchDirectory, ScratchSchema};
 
-mod faults;
 mod operations;
+mod outages;
 mod speed;
 mod thread;
 
 struct TestDatabase {
     config: AccountsConfig,
-    scratch: Scratch,
+    scratch: ScratchDirectory,
     schema: Option<ScratchSchema>,
 }
 
 impl TestDatabase {
     fn sqlite() -> Self {
-        let scratch = Scratch::new();
+        let scratch = ScratchDirectory::new();
         let data_dir = scratch.path().to_owned();
         let config = AccountsConfig { data_dir, database_url: None, policy: None, limits: AccountsLimits::default() };
         Self { config, scratch, schema: None }
@@ -43,22 +43,22 @@ impl TestDatabase {
     }
 
     /// Returns the settings with other limits.
-    fn with_limits(&self, limits: AccountsLimits) -> AccountsConfig {
+    fn config_with_limits(&self, limits: AccountsLimits) -> AccountsConfig {
         AccountsConfig { limits, ..self.config.clone() }
     }
 
-    fn administer(&self) -> AccountsDatabase {
-        self.config.administer().unwrap()
+    fn open_for_admin(&self) -> AccountsDatabase {
+        self.config.open_for_admin().unwrap()
     }
 
     /// Runs a query that returns one integer.
     fn count(&self, statement: &'static str) -> i64 {
-        let mut row = self.config.engine().unwrap().run(statement, &[]).unwrap().remove(0);
+        let mut row = self.config.open_engine().unwrap().run(statement, &[]).unwrap().remove(0);
         row.next(SqlValue::integer).unwrap()
     }
 
     fn run(&self, statements: &str) {
-        self.config.engine().unwrap().run_all(statements).unwrap();
+        self.config.open_engine().unwrap().run_all(statements).unwrap();
     }
 }
 
@@ -84,7 +84,7 @@ use on_every_database;
 
 struct RunningAccounts {
     handle: AccountsHandle,
-    told: Receiver<AccountsTold>,
+    told: Receiver<AccountsMessage>,
     thread: JoinHandle<()>,
 }
 
@@ -99,45 +99,45 @@ impl RunningAccounts {
         Self { handle, told, thread }
     }
 
-    fn of(config: &AccountsConfig) -> Self {
+    fn from_config(config: &AccountsConfig) -> Self {
         Self::start(OpenAccounts::open(config).unwrap())
     }
 
     /// Runs a query. Panics if another message precedes its result.
-    fn ask(&self, question: AccountQuestion) -> AccountAnswer {
-        assert!(self.handle.ask(CORE, 7, question));
-        self.answer()
+    fn run_query(&self, question: AccountQuery) -> AccountQueryResult {
+        assert!(self.handle.submit_query(CORE, 7, question));
+        self.receive_result()
     }
 
-    fn answer(&self) -> AccountAnswer {
+    fn receive_result(&self) -> AccountQueryResult {
         match self.told.recv().unwrap() {
-            AccountsTold::Answer(CORE, 7, answer) => answer,
+            AccountsMessage::Answer(CORE, 7, answer) => answer,
             other => panic!("{other:?}"),
         }
     }
 
-    fn end(self) {
+    fn stop(self) {
         drop(self.handle);
         self.thread.join().unwrap();
     }
 }
 
-fn bearer(secret: &str) -> AccountQuestion {
-    AccountQuestion::Bearer(SecretHash::of(secret.as_bytes()))
+fn authentication_query(secret: &str) -> AccountQuery {
+    AccountQuery::Bearer(SecretHash::from_secret(secret.as_bytes()))
 }
 
-fn device(number: u128) -> DeviceId {
+fn device_id(number: u128) -> DeviceId {
     DeviceId(uuid::Uuid::from_u128(number))
 }
 
-fn save(user: UserId, number: u128, kind: DeviceKind, name: &str) -> AccountQuestion {
-    AccountQuestion::SaveDevice { user, device: device(number), kind, name: name.to_owned() }
+fn save_device_query(user: UserId, number: u128, kind: DeviceKind, name: &str) -> AccountQuery {
+    AccountQuery::SaveDevice { user, device: device_id(number), kind, name: name.to_owned() }
 }
 
 /// Returns the row of a newly added device.
-fn fresh(user: UserId, number: u128, kind: DeviceKind, name: &str) -> DeviceRow {
+fn new_device_row(user: UserId, number: u128, kind: DeviceKind, name: &str) -> DeviceRow {
     DeviceRow {
-        id: device(number),
+        id: device_id(number),
         user,
         kind,
         name: name.to_owned(),

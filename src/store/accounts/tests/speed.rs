@@ -11,19 +11,19 @@ const EACH: u64 = 20;
 
 #[test]
 #[ignore = "a measurement"]
-fn registrations_on_sqlite() {
-    measure(&TestDatabase::sqlite());
+fn measure_registration_rate_on_sqlite() {
+    measure_registration_rate(&TestDatabase::sqlite());
 }
 
 #[test]
 #[ignore = "a measurement"]
-fn registrations_on_postgres() {
-    measure(&TestDatabase::postgres());
+fn measure_registration_rate_on_postgres() {
+    measure_registration_rate(&TestDatabase::postgres());
 }
 
 /// Authenticates, validates and saves the presence of each device, 400 at a time.
-fn measure(site: &TestDatabase) {
-    let mut accounts = site.administer();
+fn measure_registration_rate(site: &TestDatabase) {
+    let mut accounts = site.open_for_admin();
     let users: Vec<(UserId, CredentialId, String)> = (0..DEVICES / EACH)
         .map(|number| {
             let user = accounts.add_account(&number.to_string()).unwrap().unwrap();
@@ -32,30 +32,32 @@ fn measure(site: &TestDatabase) {
         })
         .collect();
     let of = |number: u64| &users[(number / EACH) as usize];
-    let all: Vec<AccountQuestion> =
-        (0..DEVICES).map(|number| save(of(number).0, number.into(), DeviceKind::Desktop, "")).collect();
+    let all: Vec<AccountQuery> =
+        (0..DEVICES).map(|number| save_device_query(of(number).0, number.into(), DeviceKind::Desktop, "")).collect();
     all.chunks(1000).for_each(|some| {
-        drop(accounts.transaction(|db| some.iter().map(|one| db.answer(one)).collect::<SqlResult<Vec<_>>>()).unwrap())
+        drop(
+            accounts.transaction(|db| some.iter().map(|one| db.run_query(one)).collect::<SqlResult<Vec<_>>>()).unwrap(),
+        )
     });
-    let running = RunningAccounts::of(&site.config);
+    let running = RunningAccounts::from_config(&site.config);
     let begun = Instant::now();
-    let ask = |number: u64, question| assert!(running.handle.ask(CORE, number, question));
-    let begin = |number| ask(number, bearer(&of(number).2));
+    let ask = |number: u64, question| assert!(running.handle.submit_query(CORE, number, question));
+    let begin = |number| ask(number, authentication_query(&of(number).2));
     (0..400).for_each(begin);
     let (mut next, mut noted) = (400, 0);
     while noted < DEVICES {
-        let AccountsTold::Answer(_, number, answer) = running.told.recv().unwrap() else { continue };
+        let AccountsMessage::Answer(_, number, answer) = running.told.recv().unwrap() else { continue };
         let (user, credential, _) = of(number);
-        let device = device(number.into());
+        let device = device_id(number.into());
         match answer {
-            AccountAnswer::Bearer(Some(_)) => {
-                ask(number, AccountQuestion::Registration { credential: *credential, device: Some(device) });
+            AccountQueryResult::Bearer(Some(_)) => {
+                ask(number, AccountQuery::Registration { credential: *credential, device: Some(device) });
             }
-            AccountAnswer::Registration(RegistrationFacts { found: Ok((true, Some(_))), .. }) => {
-                let note = DeviceNote::Presence(Presence::Connected, 1);
-                ask(number, AccountQuestion::Note { user: *user, device, note }.with_credential(*credential));
+            AccountQueryResult::Registration(RegistrationFacts { found: Ok((true, Some(_))), .. }) => {
+                let note = DeviceStateChange::Presence(Presence::Connected, 1);
+                ask(number, AccountQuery::Note { user: *user, device, note }.with_credential(*credential));
             }
-            AccountAnswer::Found(true) => {
+            AccountQueryResult::Found(true) => {
                 noted += 1;
                 if next < DEVICES {
                     begin(next);
@@ -66,5 +68,5 @@ fn measure(site: &TestDatabase) {
         }
     }
     println!("{:.0} registrations a second", DEVICES as f64 / begun.elapsed().as_secs_f64());
-    running.end();
+    running.stop();
 }

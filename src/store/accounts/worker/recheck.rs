@@ -42,7 +42,7 @@ impl CredentialRecheck {
         let Some(from) = self.next.take() else { return Ok(Vec::new()) };
         let mut rest = self.watched.range(from..).copied();
         let batch: Vec<_> = rest.by_ref().take(RECHECK_BATCH).collect();
-        let valid = database.valid_among(&batch.iter().map(|(_, id)| *id).collect::<Vec<_>>())?;
+        let valid = database.filter_valid_credentials(&batch.iter().map(|(_, id)| *id).collect::<Vec<_>>())?;
         self.next = rest.next();
         // The gateway closes an expired JWT's connections. Its resume tokens stay valid for use with the next JWT.
         for expired_jwt in batch.iter().filter(|(_, id)| valid.get(id) == Some(&false)) {

@@ -3,42 +3,46 @@
 use super::*;
 
 /// Returns 300 events of three sessions, among which the session `rare` has the 100th and the 200th.
-fn with_rare_session() -> HistoryDatabase {
+fn database_with_rare_session() -> HistoryDatabase {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     for seq in 1..=300 {
         let name = if matches!(seq, 100 | 200) { "rare" } else { ["a", "b", "c"][seq as usize % 3] };
-        let event = IncomingEvent { label: if seq == 150 { "failed" } else { "other" }, ..incoming(name, seq, "{}") };
+        let event =
+            IncomingEvent { label: if seq == 150 { "failed" } else { "other" }, ..incoming_event(name, seq, "{}") };
         database.write(|database| database.append(&event, 0)).unwrap();
     }
-    while database.tidy().unwrap() {}
+    while database.run_idle_maintenance().unwrap() {}
     database
 }
 
 /// Reading any of the deleted rows would be reported as damage.
 #[test]
 fn queries_read_no_events_or_index_entries_that_they_can_skip() {
-    let mut database = with_rare_session();
+    let mut database = database_with_rare_session();
     let delete = "DELETE FROM event_1 WHERE arrival NOT IN (100, 150, 200);
         DELETE FROM chunk_content WHERE follows != 145;
         DELETE FROM block_content WHERE id IN (SELECT content FROM block WHERE arrival NOT BETWEEN 140 AND 200);";
     database.connection.execute_batch(delete).unwrap();
     let (by_label, by_time) = (TestQuery { label: "failed", ..ANY }, TestQuery { times: 150..=150, ..ANY });
-    assert_eq!(scanned(&database, 0, &by_label), [Some(150)]);
-    assert_eq!(scanned(&database, 0, &TestQuery { prefix: "r", ..ANY }), [Some(100), Some(200)]);
-    assert_eq!(listed(&database, &by_label), [(300, "a".into())]);
+    assert_eq!(read_by_arrival(&database, 0, &by_label), [Some(150)]);
+    assert_eq!(read_by_arrival(&database, 0, &TestQuery { prefix: "r", ..ANY }), [Some(100), Some(200)]);
+    assert_eq!(list_sessions(&database, &by_label), [(300, "a".into())]);
     for query in [&by_label, &by_time] {
-        assert_eq!(positioned(&database, "a", PlaceOrder::Before, query), [Some(150)]);
+        assert_eq!(read_by_position(&database, "a", ScanOrder::Before, query), [Some(150)]);
     }
     let session = database.session("a").unwrap().unwrap();
-    assert_eq!(database.count(&session, &TestQuery { times: 0..=153, label: "other", ..ANY }), Ok(Some(50)));
-    assert!(!database.take_damage());
+    assert_eq!(
+        database.count_matching_events(&session, &TestQuery { times: 0..=153, label: "other", ..ANY }),
+        Ok(Some(50))
+    );
+    assert!(!database.take_damage_flag());
 }
 
 #[test]
 fn a_list_skips_whole_zones_of_sessions() {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     (1..=120).for_each(|seq| _ = append(&mut database, &format!("s{seq}"), seq, "{}", 0).unwrap());
-    while database.tidy().unwrap() {}
+    while database.run_idle_maintenance().unwrap() {}
     // One search examines at most six sessions.
     for query in [TestQuery { times: 0..=15, ..ANY }, TestQuery { prefix: "s15", ..ANY }] {
         assert_eq!(database.latest_sessions(u64::MAX, 1, &query).unwrap().0, [(15, "s15".into())]);
@@ -51,13 +55,13 @@ fn events_are_found_although_their_labels_exceed_the_limit() {
     for seq in 1..=40 {
         let label = format!("{seq:02}\nagent");
         database
-            .write(|database| database.append(&IncomingEvent { label: &label, ..incoming("s", seq, "{}") }, 0))
+            .write(|database| database.append(&IncomingEvent { label: &label, ..incoming_event("s", seq, "{}") }, 0))
             .unwrap();
     }
-    assert_eq!(rows_in(&database, "label"), 12);
+    assert_eq!(count_rows(&database, "label"), 12);
     let query = TestQuery { label: "11\nagent", ..ANY };
-    assert_eq!(scanned(&database, 0, &query), Vec::from_iter([11].into_iter().chain(13..=40).map(Some)));
-    assert_eq!(database.count(&database.session("s").unwrap().unwrap(), &query), Ok(None));
+    assert_eq!(read_by_arrival(&database, 0, &query), Vec::from_iter([11].into_iter().chain(13..=40).map(Some)));
+    assert_eq!(database.count_matching_events(&database.session("s").unwrap().unwrap(), &query), Ok(None));
 }
 
 #[test]
@@ -73,30 +77,30 @@ fn damage_to_an_index_is_bypassed_or_reported() {
         "block_content SET places",
     ];
     for column in columns {
-        let mut database = with_rare_session();
+        let mut database = database_with_rare_session();
         database.connection.execute(&format!("UPDATE {column} = zeroblob(9)"), []).unwrap();
-        database.forget_memory();
-        assert!(scanned(&database, 0, &query).contains(&Some(150)), "{column}");
-        assert!(listed(&database, &query).contains(&(300, "a".into())), "{column}");
+        database.discard_memory_state();
+        assert!(read_by_arrival(&database, 0, &query).contains(&Some(150)), "{column}");
+        assert!(list_sessions(&database, &query).contains(&(300, "a".into())), "{column}");
         let expected = Some(150).filter(|_| !column.ends_with("places"));
-        assert!(positioned(&database, "a", PlaceOrder::After, &query).contains(&expected), "{column}");
+        assert!(read_by_position(&database, "a", ScanOrder::After, &query).contains(&expected), "{column}");
         assert_eq!(append(&mut database, "a", 301, "{}", 0), Ok(true), "{column}");
         assert_eq!(database.erase("a"), Ok(true), "{column}");
-        assert_eq!(database.take_removed(RemovalCause::Erasure).events, 101, "{column}");
+        assert_eq!(database.take_removed_amount(RemovalCause::Erasure).events, 101, "{column}");
     }
 }
 
 #[test]
-fn a_waiting_event_whose_label_is_missing_does_not_get_another() {
+fn unindexed_event_with_a_missing_label_is_not_given_another_label() {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     for (seq, label) in [(1, "lost"), (2, "new")] {
         database.connection.execute("DELETE FROM label", []).unwrap();
-        database.forget_memory();
-        let event = IncomingEvent { label, ..incoming("s", seq, "{}") };
+        database.discard_memory_state();
+        let event = IncomingEvent { label, ..incoming_event("s", seq, "{}") };
         database.write(|database| database.append(&event, 0)).unwrap();
     }
-    while database.tidy().unwrap() {}
-    assert_eq!(scanned(&database, 0, &TestQuery { label: "lost", ..ANY }), [Some(1)]);
+    while database.run_idle_maintenance().unwrap() {}
+    assert_eq!(read_by_arrival(&database, 0, &TestQuery { label: "lost", ..ANY }), [Some(1)]);
 }
 
 /// Reading one of the other sessions would fail, because their names are not UTF-8.
@@ -110,7 +114,7 @@ fn a_search_for_losses_skips_the_tombstones_that_it_does_not_need() {
     database.connection.execute("UPDATE name SET name = CAST(X'ff' AS TEXT) WHERE id % 5 > 0", []).unwrap();
     let count = |prefix| {
         let mut count = 0;
-        let result = database.losses(0, &TestQuery { prefix, ..ANY }, &mut |_| {
+        let result = database.visit_sessions_with_losses(0, &TestQuery { prefix, ..ANY }, &mut |_| {
             count += 1;
             Ok(true)
         });

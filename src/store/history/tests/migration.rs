@@ -1,4 +1,4 @@
-//! Migrates the files that `tests/relay/stored/upgrade.rs` describes.
+//! Migrates the files that `tests/relay/stored_history/upgrade.rs` describes.
 
 use std::io::Read;
 
@@ -17,7 +17,7 @@ const DOWNGRADE_TO_SCHEMA_4: &str = "
 ";
 
 /// Unpacks the released files, and executes `change` on them.
-fn released(change: &str) -> TemporaryDirectory {
+fn unpack_released_files(change: &str) -> TemporaryDirectory {
     let directory = TemporaryDirectory::new();
     fs::create_dir(&directory.0).unwrap();
     for name in [HISTORY_FILE, LOG_FILE] {
@@ -30,20 +30,25 @@ fn released(change: &str) -> TemporaryDirectory {
 }
 
 fn contents(database: &HistoryDatabase) -> impl PartialEq + std::fmt::Debug + use<> {
-    let read = |name| (database.session(name), positioned(database, name, PlaceOrder::After, &EveryEvent));
+    let read = |name| (database.session(name), read_by_position(database, name, ScanOrder::After, &AllEventsQuery));
     let sessions = ["long", "unordered", "newest"].map(read);
-    (database.bounds(), scanned(database, 0, &EveryEvent), listed(database, &EveryEvent), sessions)
+    (
+        database.bounds(),
+        read_by_arrival(database, 0, &AllEventsQuery),
+        list_sessions(database, &AllEventsQuery),
+        sessions,
+    )
 }
 
 #[test]
 fn a_migration_continues_after_a_crash_at_any_step() {
-    let expected = contents(&open(&released(""), LIMITS).unwrap());
+    let expected = contents(&open(&unpack_released_files(""), LIMITS).unwrap());
     for steps in 0.. {
-        let directory = released("");
-        let connection = schema::open(&directory.0.join(HISTORY_FILE), LIMITS.log_bytes()).unwrap();
+        let directory = unpack_released_files("");
+        let connection = schema::open(&directory.0.join(HISTORY_FILE), LIMITS.wal_checkpoint_bytes()).unwrap();
         let mut database = HistoryDatabase::new(connection, DataDirectory::placeholder(), LIMITS);
         database.load().unwrap();
-        if !(0..steps).all(|_| database.migrate_some(&mut label_of).unwrap()) {
+        if !(0..steps).all(|_| database.migrate_step(&mut event_label).unwrap()) {
             return assert!(steps > 10);
         }
         drop(database);
@@ -53,30 +58,34 @@ fn a_migration_continues_after_a_crash_at_any_step() {
 
 #[test]
 fn schema_1_is_migrated_with_its_events() {
-    let directory = released("ALTER TABLE segment DROP COLUMN opened_ms; PRAGMA user_version = 1");
-    assert_eq!(contents(&open(&directory, LIMITS).unwrap()), contents(&open(&released(""), LIMITS).unwrap()));
+    let directory = unpack_released_files("ALTER TABLE segment DROP COLUMN opened_ms; PRAGMA user_version = 1");
+    assert_eq!(
+        contents(&open(&directory, LIMITS).unwrap()),
+        contents(&open(&unpack_released_files(""), LIMITS).unwrap())
+    );
 }
 
 #[test]
 fn an_event_that_was_damaged_before_the_migration_is_still_reported() {
-    let intact = open(&released(""), LIMITS).unwrap();
+    let intact = open(&unpack_released_files(""), LIMITS).unwrap();
     let first = *intact.segments.keys().next().unwrap();
-    let directory = released(&format!("UPDATE event_{first} SET seq = 999 WHERE arrival - {first} IN (1, 3)"));
+    let directory =
+        unpack_released_files(&format!("UPDATE event_{first} SET seq = 999 WHERE arrival - {first} IN (1, 3)"));
     let database = open(&directory, LIMITS).unwrap();
     let expected = [Some(first), None, Some(first + 2), None, Some(first + 4)];
-    assert_eq!(scanned(&database, 0, &EveryEvent)[..5], expected);
-    assert_eq!(positioned(&database, "long", PlaceOrder::After, &EveryEvent)[..5], expected);
+    assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery)[..5], expected);
+    assert_eq!(read_by_position(&database, "long", ScanOrder::After, &AllEventsQuery)[..5], expected);
 }
 
 pub(super) fn check_migration_on_a_full_disk() {
-    let expected = contents(&open(&released(""), LIMITS).unwrap());
-    let directory = released("");
+    let expected = contents(&open(&unpack_released_files(""), LIMITS).unwrap());
+    let directory = unpack_released_files("");
     let (mut database, errors) = open_on_a_full_disk(&directory);
     assert!(errors.iter().any(|error| error.contains("start again to continue")), "{errors:?}");
     assert_eq!(contents(&database), expected);
 
     database.connection.execute_batch(DOWNGRADE_TO_SCHEMA_4).unwrap();
-    database.empty_log().unwrap();
+    database.truncate_wal().unwrap();
     drop(database);
     let (database, errors) = open_on_a_full_disk(&directory);
     assert!(!errors.is_empty());
@@ -103,15 +112,15 @@ fn open_on_a_full_disk(directory: &TemporaryDirectory) -> (HistoryDatabase, Vec<
 
 #[test]
 fn schema_4_is_migrated_and_its_erasures_count_for_every_owner() {
-    let directory = released("");
+    let directory = unpack_released_files("");
     let mut database = open(&directory, LIMITS).unwrap();
     assert_eq!(database.erase("newest"), Ok(true));
-    let contents = |database: &HistoryDatabase| (database.bounds(), scanned(database, 0, &EveryEvent));
+    let contents = |database: &HistoryDatabase| (database.bounds(), read_by_arrival(database, 0, &AllEventsQuery));
     let (expected, erased) = (contents(&database), database.bounds().forgotten);
-    assert_eq!(database.has_forgotten_unread(erased - 1, &|_| erased), Ok(false));
+    assert_eq!(database.may_have_dropped_unread_events(erased - 1, &|_| erased), Ok(false));
     database.connection.execute_batch(DOWNGRADE_TO_SCHEMA_4).unwrap();
     drop(database);
     let database = open(&directory, LIMITS).unwrap();
     assert_eq!(contents(&database), expected);
-    assert_eq!(database.has_forgotten_unread(erased - 1, &|_| erased), Ok(true));
+    assert_eq!(database.may_have_dropped_unread_events(erased - 1, &|_| erased), Ok(true));
 }

@@ -11,7 +11,7 @@ const NAMES: [&str; 9] = ["a0", "a1", "b0", "b1", "b2", "b3", "c", "late0", "lat
 #[derive(Debug)]
 struct ModelEvent {
     session: &'static str,
-    key: PlaceKey,
+    key: IndexKey,
     is_sequenced: bool,
     label: String,
     time_ms: i64,
@@ -25,22 +25,22 @@ struct HistoryModel {
 }
 
 impl HistoryModel {
-    fn of(&self, name: &str) -> impl Iterator<Item = &ModelEvent> {
+    fn session_events(&self, name: &str) -> impl Iterator<Item = &ModelEvent> {
         self.events.iter().filter(move |event| event.session == name)
     }
 
-    fn wanted(&self, query: &TestQuery) -> Vec<&ModelEvent> {
+    fn matching_events(&self, query: &TestQuery) -> Vec<&ModelEvent> {
         let is_wanted = |event: &&ModelEvent| {
             event.key.1 > self.removed
-                && Some(event.key.1) <= query.until_of(event.session)
+                && Some(event.key.1) <= query.arrival_limit(event.session)
                 && query.times.contains(&event.time_ms)
-                && query.wants(None, Some(&event.label)) == Some(true)
+                && query.matches(None, Some(&event.label)) == Some(true)
         };
         self.events.iter().filter(is_wanted).collect()
     }
 
     fn append(&mut self, database: &mut HistoryDatabase, session: &'static str, number: i64, now_ms: u64) {
-        let highest = self.of(session).map(|event| event.key.0).max().unwrap_or(NO_PLACEMENT);
+        let highest = self.session_events(session).map(|event| event.key.0).max().unwrap_or(NO_PLACEMENT);
         let seq = if session.starts_with("late") { number % 20 } else { highest.1 + 1 };
         let (position, arrival) = ((number % 7 > 0).then_some((0, seq)), database.bounds().last + 1);
         let (label, time_ms) =
@@ -54,9 +54,10 @@ impl HistoryModel {
             json: b"{}",
             ..IncomingEvent::default()
         };
-        database.keep_up().unwrap();
+        database.run_urgent_maintenance().unwrap();
         assert_eq!(database.write(|database| database.append(&event, now_ms)), Ok(true));
-        if let Some(old) = self.of(session).find(|old| number % 5 == 0 && old.is_sequenced && old.key.1 > self.removed)
+        if let Some(old) =
+            self.session_events(session).find(|old| number % 5 == 0 && old.is_sequenced && old.key.1 > self.removed)
         {
             let repeated = IncomingEvent { position: Some(old.key.0), identity: old.key.1 as i64, ..event };
             assert_eq!(database.write(|database| database.append(&repeated, now_ms)), Ok(false));
@@ -70,27 +71,30 @@ impl HistoryModel {
     fn check_found(&self, mut found: Vec<u64>, expected: &[u64], query: &TestQuery) {
         for other in found.extract_if(.., |arrival| !expected.contains(arrival)) {
             let event = self.events.iter().find(|event| event.key.1 == other).expect("an erased event was read");
-            assert!(other > self.removed && Some(other) <= query.until_of(event.session));
+            assert!(other > self.removed && Some(other) <= query.arrival_limit(event.session));
         }
         assert_eq!(found, expected);
     }
 
     fn check_session(&self, database: &HistoryDatabase, name: &str, query: &TestQuery) {
-        let Some(session) = database.session(name).unwrap() else { return assert_eq!(self.of(name).count(), 0) };
-        let (lost, kept): (Vec<_>, Vec<_>) = self.of(name).partition(|event| event.key.1 <= self.removed);
-        assert_eq!(Some(session.highest), self.of(name).map(|event| event.key.0).max());
+        let Some(session) = database.session(name).unwrap() else {
+            return assert_eq!(self.session_events(name).count(), 0);
+        };
+        let (lost, kept): (Vec<_>, Vec<_>) = self.session_events(name).partition(|event| event.key.1 <= self.removed);
+        assert_eq!(Some(session.highest), self.session_events(name).map(|event| event.key.0).max());
         assert_eq!(session.removed, lost.iter().map(|event| (event.key.0, !event.is_sequenced)).max());
         assert_eq!(session.removed_arrival, lost.last().map_or(0, |event| event.key.1));
         let earliest = kept.iter().filter(|event| event.is_sequenced).map(|event| event.key.0).min();
-        assert_eq!(database.earliest(&session), Ok(earliest));
-        assert_eq!(database.count(&session, &EveryEvent), Ok(Some(kept.len() as u64)));
+        assert_eq!(database.earliest_position(&session), Ok(earliest));
+        assert_eq!(database.count_matching_events(&session, &AllEventsQuery), Ok(Some(kept.len() as u64)));
         let mut keys: Vec<_> =
-            self.wanted(query).iter().filter(|event| event.session == name).map(|event| event.key).collect();
+            self.matching_events(query).iter().filter(|event| event.session == name).map(|event| event.key).collect();
         keys.sort_unstable();
         let mut expected: Vec<u64> = keys.iter().map(|key| key.1).collect();
-        let count = database.count(&session, query).unwrap();
-        for order in [PlaceOrder::After, PlaceOrder::Before] {
-            let found: Vec<u64> = positioned(database, name, order, query).into_iter().map(Option::unwrap).collect();
+        let count = database.count_matching_events(&session, query).unwrap();
+        for order in [ScanOrder::After, ScanOrder::Before] {
+            let found: Vec<u64> =
+                read_by_position(database, name, order, query).into_iter().map(Option::unwrap).collect();
             assert!(count.is_none_or(|count| count == found.len() as u64 && found == expected));
             self.check_found(found, &expected, query);
             expected.reverse();
@@ -98,37 +102,43 @@ impl HistoryModel {
     }
 
     /// Returns the sessions with a wanted event, each with its last arrival number up to `until_of`, lowest first.
-    fn ranked(&self, query: &TestQuery, until_of: impl Fn(&str) -> Option<u64>) -> Vec<(u64, Arc<str>)> {
-        let rank = |name| self.of(name).map(|event| event.key.1).filter(|own| Some(*own) <= until_of(name)).max();
-        let ranks = self.wanted(query).into_iter().map(|event| (rank(event.session).unwrap(), event.session.into()));
+    fn ranked_sessions(&self, query: &TestQuery, until_of: impl Fn(&str) -> Option<u64>) -> Vec<(u64, Arc<str>)> {
+        let rank =
+            |name| self.session_events(name).map(|event| event.key.1).filter(|own| Some(*own) <= until_of(name)).max();
+        let ranks =
+            self.matching_events(query).into_iter().map(|event| (rank(event.session).unwrap(), event.session.into()));
         ranks.collect::<BTreeMap<_, _>>().into_iter().collect()
     }
 
     fn check(&self, database: &HistoryDatabase, query: &TestQuery, after: u64) {
         NAMES.iter().for_each(|name| self.check_session(database, name, query));
         let expected: Vec<u64> =
-            self.wanted(query).iter().map(|event| event.key.1).filter(|own| *own > after).collect();
-        self.check_found(scanned(database, after, query).into_iter().map(Option::unwrap).collect(), &expected, query);
-        let mut listed = listed(database, query);
+            self.matching_events(query).iter().map(|event| event.key.1).filter(|own| *own > after).collect();
+        self.check_found(
+            read_by_arrival(database, after, query).into_iter().map(Option::unwrap).collect(),
+            &expected,
+            query,
+        );
+        let mut listed = list_sessions(database, query);
         listed.reverse();
-        check_sessions(listed, &self.ranked(query, |_| Some(u64::MAX)), query);
+        check_sessions(listed, &self.ranked_sessions(query, |_| Some(u64::MAX)), query);
         let mut losers = Vec::new();
         let mut collect = |session: &StoredSession| {
             losers.push(session.name.to_string());
             Ok(true)
         };
-        database.losses(after, query, &mut collect).unwrap();
+        database.visit_sessions_with_losses(after, query, &mut collect).unwrap();
         losers.sort();
-        let has_lost = |name| self.of(name).any(|event| event.key.1 > after && event.key.1 <= self.removed);
+        let has_lost = |name| self.session_events(name).any(|event| event.key.1 > after && event.key.1 <= self.removed);
         assert_eq!(
             losers,
-            Vec::from_iter(NAMES.into_iter().filter(|name| has_lost(*name) && query.until_of(name).is_some()))
+            Vec::from_iter(NAMES.into_iter().filter(|name| has_lost(*name) && query.arrival_limit(name).is_some()))
         );
     }
 
     /// Walks from the oldest session on, and writes between the steps.
-    fn check_walk(&mut self, database: &mut HistoryDatabase, query: &TestQuery, now_ms: u64) {
-        let expected = self.ranked(query, |name| query.until_of(name));
+    fn check_oldest_first_listing(&mut self, database: &mut HistoryDatabase, query: &TestQuery, now_ms: u64) {
+        let expected = self.ranked_sessions(query, |name| query.arrival_limit(name));
         let (mut walked, mut queue, mut search) = (Vec::<(u64, Arc<str>)>::new(), Vec::new(), None);
         for number in now_ms as usize.. {
             let rank = walked.last().map_or(0, |(rank, _)| *rank);
@@ -136,7 +146,7 @@ impl HistoryModel {
             match search {
                 None if queue.is_empty() => break,
                 None => walked.extend(queue.drain(..).rev()),
-                Some(_) => _ = database.index_some().unwrap(),
+                Some(_) => _ = database.run_indexing_step().unwrap(),
             }
             self.append(database, NAMES[number % NAMES.len()], number as i64, now_ms);
         }
@@ -148,12 +158,12 @@ impl HistoryModel {
 #[track_caller]
 fn check_sessions(mut found: Vec<(u64, Arc<str>)>, expected: &[(u64, Arc<str>)], query: &TestQuery) {
     assert!(found.is_sorted_by(|one, next| one.0 < next.0), "{found:?}");
-    assert!(found.iter().all(|(_, name)| query.until_of(name).is_some()));
+    assert!(found.iter().all(|(_, name)| query.arrival_limit(name).is_some()));
     found.retain(|(_, name)| expected.iter().any(|(_, own)| own == name));
     assert_eq!(found, expected);
 }
 
-fn query_of(choices: [u8; 6], last: u64) -> TestQuery {
+fn query_from_choices(choices: [u8; 6], last: u64) -> TestQuery {
     let [prefix, label, until, since, end, _] = choices.map(usize::from);
     let back = |choice: usize| choice.is_multiple_of(3).then(|| last.saturating_sub(choice as u64 / 6));
     TestQuery {
@@ -176,13 +186,13 @@ proptest! {
         for (action, session, number, choices) in steps {
             // Two sessions are longer than the others.
             let name = NAMES.get(session).copied().unwrap_or(["c", "late0"][session % 2]);
-            let query = query_of(choices, database.bounds().last);
+            let query = query_from_choices(choices, database.bounds().last);
             now_ms += if number < 3 { 5000 } else { 50 };
             match action {
-                0 | 1 => database.forget_memory(),
-                2 | 3 => _ = database.tidy().unwrap(),
+                0 | 1 => database.discard_memory_state(),
+                2 | 3 => _ = database.run_idle_maintenance().unwrap(),
                 4..=6 => database.expire_by_age(now_ms).unwrap(),
-                7..=11 => (0..=number % 16).for_each(|_| _ = database.remove_some().unwrap()),
+                7..=11 => (0..=number % 16).for_each(|_| _ = database.run_removal_step().unwrap()),
                 12 => {
                     let last = model.events.extract_if(.., |event| event.session == name).last().map(|event| event.key.1);
                     prop_assert_eq!(database.begin_erasure(name), Ok(last > Some(model.removed)));
@@ -191,20 +201,20 @@ proptest! {
                 13 => {
                     database.fail_commits(true);
                     prop_assert!(append(&mut database, name, -number, "lost", now_ms).is_err());
-                    prop_assert_ne!(database.remove_some(), Ok(true));
+                    prop_assert_ne!(database.run_removal_step(), Ok(true));
                     database.fail_commits(false);
                 }
-                14..=16 => model.check_walk(&mut database, &query, now_ms),
+                14..=16 => model.check_oldest_first_listing(&mut database, &query, now_ms),
                 _ => model.append(&mut database, name, number, now_ms),
             }
-            database.refresh().unwrap();
+            database.reload_if_stale().unwrap();
             model.removed = database.bounds().removed;
             model.check(&database, &query, database.bounds().last.saturating_sub(choices[5].into()));
-            prop_assert!(!database.take_damage());
+            prop_assert!(!database.take_damage_flag());
         }
         database.enforce_limits(now_ms + 10_000).unwrap();
         for table in ["segment", "block", "block_content", "label", "erasure"] {
-            prop_assert_eq!(rows_in(&database, table), 0, "{}", table);
+            prop_assert_eq!(count_rows(&database, table), 0, "{}", table);
         }
     }
 }

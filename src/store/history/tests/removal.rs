@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn contains(directory: &TemporaryDirectory, text: &str) -> bool {
+fn files_contain(directory: &TemporaryDirectory, text: &str) -> bool {
     memchr::memmem::find(&directory.contents(), text.as_bytes()).is_some()
 }
 
@@ -13,7 +13,8 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
     let directory = TemporaryDirectory::new();
     let mut database = open(&directory, LIMITS).unwrap();
     for seq in 0..40 {
-        let event = IncomingEvent { label: "secret-type\nsecret-agent", ..incoming("secret-name", seq, "secret-text") };
+        let event =
+            IncomingEvent { label: "secret-type\nsecret-agent", ..incoming_event("secret-name", seq, "secret-text") };
         database.write(|database| database.append(&event, 0)).unwrap();
         append(&mut database, &format!("old-{seq}"), 0, "{}", 0).unwrap();
     }
@@ -22,15 +23,20 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
     while database.is_erasing() {
         drop(database);
         database = open(&directory, LIMITS).unwrap();
-        assert_eq!((database.session("secret-name"), &scanned(&database, 0, &EveryEvent)), (Ok(None), &kept));
+        assert_eq!(
+            (database.session("secret-name"), &read_by_arrival(&database, 0, &AllEventsQuery)),
+            (Ok(None), &kept)
+        );
         append(&mut database, &format!("new-{}", kept.len()), 0, "{}", 0).unwrap();
         kept.push(Some(database.bounds().last));
-        assert_eq!(database.remove_some(), Ok(true));
+        assert_eq!(database.run_removal_step(), Ok(true));
     }
     database.finish_erasures().unwrap();
-    assert!(kept.len() > 55 && !contains(&directory, "secret"));
-    assert_eq!(listed(&database, &EveryEvent).len(), kept.len());
-    assert!(listed(&database, &EveryEvent).iter().all(|(_, name)| database.session_row(name).unwrap().is_some()));
+    assert!(kept.len() > 55 && !files_contain(&directory, "secret"));
+    assert_eq!(list_sessions(&database, &AllEventsQuery).len(), kept.len());
+    assert!(
+        list_sessions(&database, &AllEventsQuery).iter().all(|(_, name)| database.session_row(name).unwrap().is_some())
+    );
 }
 
 #[test]
@@ -40,16 +46,16 @@ fn an_erasure_reaches_expired_events_and_names_that_another_erasure_has_copied()
     append(&mut database, "secret-name", 0, "secret-text", 0).unwrap();
     (0..60).for_each(|number| _ = append(&mut database, &format!("s{number}"), 0, "{}", 5000).unwrap());
     database.begin_erasure("s9").unwrap();
-    while database.scrub.is_none() || rows_in(&database, "new_name") == 0 {
-        database.remove_some().unwrap();
+    while database.scrub.is_none() || count_rows(&database, "new_name") == 0 {
+        database.run_removal_step().unwrap();
     }
     database.expire_by_age(7000).unwrap();
     assert_eq!(database.begin_erasure("secret-name"), Ok(false));
     while database.is_erasing() {
-        database.remove_some().unwrap();
+        database.run_removal_step().unwrap();
     }
     database.finish_erasures().unwrap();
-    assert!(!contains(&directory, "secret"));
+    assert!(!files_contain(&directory, "secret"));
 }
 
 #[test]
@@ -59,28 +65,28 @@ fn an_erasure_overwrites_its_events_while_expired_ones_wait_to_be_deleted() {
     append(&mut database, "secret-name", 0, "secret-text", 5000).unwrap();
     database.expire_by_age(7000).unwrap();
     assert_eq!(database.begin_erasure("secret-name"), Ok(true));
-    assert_eq!(database.remove_some(), Ok(true));
-    assert_eq!(database.take_removed(RemovalCause::Erasure).events, 1);
+    assert_eq!(database.run_removal_step(), Ok(true));
+    assert_eq!(database.take_removed_amount(RemovalCause::Erasure).events, 1);
     assert!(database.has_expired_rows());
 }
 
 #[test]
-fn no_step_of_a_removal_writes_much() {
+fn each_removal_step_writes_a_limited_amount() {
     for cause in [RemovalCause::Age, RemovalCause::Erasure] {
         let directory = TemporaryDirectory::new();
         let mut database = open(&directory, LIMITS).unwrap();
         (0..400).for_each(|seq| _ = append(&mut database, "s", seq, &"x".repeat(3000), 0).unwrap());
-        database.empty_log().unwrap();
+        database.truncate_wal().unwrap();
         match cause {
             RemovalCause::Erasure => _ = database.begin_erasure("s").unwrap(),
             _ => database.expire_by_age(10_000).unwrap(),
         }
-        assert_eq!(scanned(&database, 0, &EveryEvent), []);
-        while database.remove_some().unwrap() {
+        assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery), []);
+        while database.run_removal_step().unwrap() {
             assert!(database.directory.file_bytes(LOG_FILE) < 256 << 10, "{cause:?}");
-            database.empty_log().unwrap();
+            database.truncate_wal().unwrap();
         }
-        assert_eq!(database.take_removed(cause), RemovedAmount { events: 400, bytes: 1_200_000 });
+        assert_eq!(database.take_removed_amount(cause), RemovedAmount { events: 400, bytes: 1_200_000 });
     }
 }
 
@@ -93,7 +99,7 @@ fn the_oldest_tombstones_are_forgotten_beyond_their_limit() {
         assert_eq!(database.bounds().forgotten, 0);
         numbers.for_each(|number| _ = append(&mut database, &name(number), 7, "{}", now_ms).unwrap());
         database.enforce_limits(now_ms + 10_000).unwrap();
-        database.forget_memory();
+        database.discard_memory_state();
     }
     assert_eq!((database.bounds().forgotten, database.session(&name(8))), (8, Ok(None)));
     let kept = database.session(&name(9)).unwrap().unwrap();
@@ -106,12 +112,12 @@ fn one_start_with_a_wrong_clock_neither_stops_nor_hastens_later_expiry() {
     for wrong_ms in [0, 2 * NOW_MS] {
         let mut database = HistoryDatabase::in_memory(LIMITS);
         for (seq, now_ms) in [(1, NOW_MS), (2, wrong_ms), (3, NOW_MS + 1000)] {
-            database.forget_memory();
+            database.discard_memory_state();
             database.enforce_limits(now_ms).unwrap();
             append(&mut database, "s", seq, "abc", now_ms).unwrap();
         }
         let removed = [1000..=6000, 6000..=7400, 7400..=7500].map(|run| {
-            database.forget_memory();
+            database.discard_memory_state();
             run.step_by(100).for_each(|later_ms| database.enforce_limits(NOW_MS + later_ms).unwrap());
             database.bounds().removed
         });
@@ -124,7 +130,7 @@ fn an_expired_event_is_stored_again_whether_or_not_it_was_indexed() {
     for is_indexed in [false, true] {
         let mut database = HistoryDatabase::in_memory(LIMITS);
         append(&mut database, "s", 1, "abc", 0).unwrap();
-        while is_indexed && database.tidy().unwrap() {}
+        while is_indexed && database.run_idle_maintenance().unwrap() {}
         append(&mut database, "s", 2, "abc", 5000).unwrap();
         database.expire_by_age(7000).unwrap();
         assert_eq!([1, 2].map(|seq| append(&mut database, "s", seq, "abc", 7000)), [Ok(true), Ok(false)]);
@@ -136,7 +142,7 @@ proptest! {
 
     /// Each run has a clock that is right or some days behind, and begins with a restart or a jump.
     #[test]
-    fn clocks_that_are_behind_expire_an_event_neither_early_nor_never(
+    fn event_expires_eventually_but_not_early_when_the_clock_is_behind(
         runs in prop::collection::vec((0..5_u64, any::<bool>(), 0..25_u64), 1..12),
     ) {
         const STORED_MS: u64 = 1 << 40;
@@ -145,7 +151,7 @@ proptest! {
         let (mut age_ms, mut behind_for_ms) = (0, 0);
         for (seq, (days, restarts, ticks)) in (1..).zip(runs) {
             if restarts {
-                database.forget_memory();
+                database.discard_memory_state();
             }
             let origin_ms = STORED_MS - days * 86_400_000;
             for tick in 0..=ticks {
@@ -170,13 +176,13 @@ fn an_erasure_among_unordered_names_does_not_write_a_page_for_each() {
     let mut database = open(&directory, LIMITS).unwrap();
     let name = |number: u64| format!("{:0100}", number.reverse_bits());
     let fill = |database: &mut HistoryDatabase| {
-        (0..SESSIONS).try_for_each(|number| database.append(&incoming(&name(number), 0, "{}"), 0).map(drop))
+        (0..SESSIONS).try_for_each(|number| database.append(&incoming_event(&name(number), 0, "{}"), 0).map(drop))
     };
     database.write(fill).unwrap();
-    database.empty_log().unwrap();
+    database.truncate_wal().unwrap();
     database.connection.execute_batch("PRAGMA wal_autocheckpoint = 0").unwrap();
     assert_eq!(database.begin_erasure(&name(7)), Ok(true));
-    while database.remove_some().unwrap() {}
+    while database.run_removal_step().unwrap() {}
     // Copying and deleting in random order would each write about one page per name.
     let pages = database.directory.file_bytes(LOG_FILE) / schema::PAGE_BYTES;
     assert!(pages < SESSIONS, "{pages} pages");
@@ -193,15 +199,15 @@ fn an_erasure_finishes_while_later_ones_keep_beginning() {
     while finished < 12 {
         if rounds.is_empty() || database.scrub.is_some() {
             assert_eq!(database.begin_erasure(&name(rounds.len())), Ok(true));
-            rounds.push(database.covering_scrub());
+            rounds.push(database.required_scrub_round());
         }
         database.fail_commits(true);
-        assert!(database.remove_some().is_err() && !database.has_scrubbed(rounds[finished]));
+        assert!(database.run_removal_step().is_err() && !database.has_scrubbed(rounds[finished]));
         database.fail_commits(false);
-        assert!(database.remove_some().unwrap() && database.is_erasing());
+        assert!(database.run_removal_step().unwrap() && database.is_erasing());
         while database.has_scrubbed(rounds[finished]) {
             database.finish_erasures().unwrap();
-            assert!(!contains(&directory, &name(finished)), "{finished}");
+            assert!(!files_contain(&directory, &name(finished)), "{finished}");
             finished += 1;
         }
     }

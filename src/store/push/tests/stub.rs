@@ -16,12 +16,12 @@ pub(super) enum Reply {
     Half,
 }
 
-pub(super) struct Stub {
+pub(super) struct StubPushServer {
     pub(super) url: String,
     requests: Receiver<Value>,
 }
 
-impl Stub {
+impl StubPushServer {
     /// Starts a server that sends `replies`, and then status 200.
     pub(super) fn new(replies: impl IntoIterator<Item = Reply>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -41,22 +41,22 @@ impl Stub {
     }
 
     /// Waits for the next request.
-    pub(super) fn next(&self) -> Value {
+    pub(super) fn next_request(&self) -> Value {
         self.requests.recv().unwrap()
     }
 
     /// Waits for the next request and returns its title.
-    pub(super) fn title(&self) -> String {
-        title(&self.next())
+    pub(super) fn next_title(&self) -> String {
+        request_title(&self.next_request())
     }
 
     /// Returns the titles of the unread requests.
-    pub(super) fn titles(&self) -> Vec<String> {
-        self.requests.try_iter().map(|request| title(&request)).collect()
+    pub(super) fn unread_titles(&self) -> Vec<String> {
+        self.requests.try_iter().map(|request| request_title(&request)).collect()
     }
 }
 
-fn title(request: &Value) -> String {
+fn request_title(request: &Value) -> String {
     request["notifications"][0]["title"].as_str().unwrap_or("silent").to_owned()
 }
 
@@ -67,7 +67,7 @@ fn serve(
     requests: &Sender<Value>,
 ) -> Option<TcpStream> {
     let mut reader = BufReader::new(socket);
-    while let Some(request) = read(&mut reader) {
+    while let Some(request) = read_request(&mut reader) {
         let reply = replies.lock().unwrap().next().unwrap_or(Reply::Status(200));
         // The test may be over.
         let _told = requests.send(request);
@@ -90,7 +90,7 @@ fn serve(
 }
 
 /// Reads and validates a request. Returns `None` if the connection ends.
-fn read(reader: &mut BufReader<TcpStream>) -> Option<Value> {
+fn read_request(reader: &mut BufReader<TcpStream>) -> Option<Value> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if reader.read_line(&mut head).ok()? == 0 {

@@ -8,7 +8,9 @@
 
 use std::ops::Range;
 
-use super::{Document, Halt, JsonFault, JsonFaultKind, MemberSpan, ScanPosition, ScanSlice, Scanner, invalid_utf8};
+use super::{
+    Document, JsonError, JsonErrorKind, MemberSpan, ScanPosition, ScanSlice, ScanStop, Scanner, locate_utf8_error,
+};
 use crate::wire::json::{Kind, Value};
 
 /// The next step of a [`SlicedScan`].
@@ -56,9 +58,9 @@ impl SlicedScan {
     ///
     /// # Errors
     /// As for [`scan()`](super::scan()).
-    pub fn walk(&mut self, text: &[u8], budget: &mut usize) -> Result<bool, JsonFault> {
+    pub fn walk(&mut self, text: &[u8], budget: &mut usize) -> Result<bool, JsonError> {
         if u32::try_from(text.len()).is_err() {
-            return Err(JsonFault { kind: JsonFaultKind::TooLong, at: u32::MAX as usize });
+            return Err(JsonError { kind: JsonErrorKind::TooLong, at: u32::MAX as usize });
         }
         while let NextPart::Utf8(from) = self.next {
             if *budget == 0 {
@@ -71,13 +73,13 @@ impl SlicedScan {
         }
         let before = self.slice.stop;
         self.slice.stop = before.saturating_add(*budget).min(text.len());
-        let is_complete = self.walk_grammar(text)?;
+        let is_complete = self.scan_syntax(text)?;
         let reached = if is_complete { text.len() } else { self.slice.stop };
         *budget = budget.saturating_sub(reached.saturating_sub(before));
         Ok(is_complete)
     }
 
-    fn walk_grammar(&mut self, text: &[u8]) -> Result<bool, JsonFault> {
+    fn scan_syntax(&mut self, text: &[u8]) -> Result<bool, JsonError> {
         let members = &mut self.members;
         let slice = std::mem::take(&mut self.slice);
         let mut scanner =
@@ -91,12 +93,12 @@ impl SlicedScan {
                 break Ok(false);
             }
             let step = match self.next {
-                NextPart::Utf8(_) | NextPart::Beginning => scanner.begin().map(|(kind, start)| {
+                NextPart::Utf8(_) | NextPart::Beginning => scanner.skip_to_root_value().map(|(kind, start)| {
                     (self.kind, self.start) = (kind, start);
                     NextPart::Value
                 }),
                 NextPart::Value => {
-                    scanner.value().map(|more| if more { NextPart::Value } else { NextPart::AfterValue })
+                    scanner.scan_value().map(|more| if more { NextPart::Value } else { NextPart::AfterValue })
                 }
                 NextPart::AfterValue if scanner.place.depth == 0 => {
                     self.end = scanner.place.at;
@@ -107,17 +109,17 @@ impl SlicedScan {
                     Ok(NextPart::Separator)
                 }
                 NextPart::Separator => {
-                    scanner.separator().map(|more| if more { NextPart::Value } else { NextPart::AfterValue })
+                    scanner.scan_separator().map(|more| if more { NextPart::Value } else { NextPart::AfterValue })
                 }
-                NextPart::End | NextPart::Nothing => scanner.end().map(|()| NextPart::Nothing),
+                NextPart::End | NextPart::Nothing => scanner.expect_end_of_input().map(|()| NextPart::Nothing),
             };
             match step {
                 Ok(next) => {
                     self.next = next;
                     scanner.slice.runs.clear();
                 }
-                Err(Halt::Pause) => break Ok(false),
-                Err(Halt::Fault(fault)) => break Err(fault),
+                Err(ScanStop::Pause) => break Ok(false),
+                Err(ScanStop::Fault(fault)) => break Err(fault),
             }
         };
         self.slice = scanner.slice;
@@ -146,15 +148,15 @@ impl SlicedScan {
     ///
     /// # Errors
     /// The value is invalid UTF-8, which is possible only if `text` is not the scanned text.
-    pub fn finish<'a>(&self, text: &'a [u8]) -> Result<(Document<'a>, &[MemberSpan]), JsonFault> {
+    pub fn finish<'a>(&self, text: &'a [u8]) -> Result<(Document<'a>, &[MemberSpan]), JsonError> {
         let value = text.get(self.start..self.end).unwrap_or_default();
-        let Ok(text) = simdutf8::basic::from_utf8(value) else { return Err(invalid_utf8(text)) };
+        let Ok(text) = simdutf8::basic::from_utf8(value) else { return Err(locate_utf8_error(text)) };
         Ok((Document { root: Value { kind: self.kind, text, start: self.start } }, &self.members))
     }
 }
 
 /// Checks the UTF-8 of the next piece, which starts at `from` and ends on a character boundary.
-fn check_utf8(text: &[u8], from: usize, budget: &mut usize) -> Result<NextPart, JsonFault> {
+fn check_utf8(text: &[u8], from: usize, budget: &mut usize) -> Result<NextPart, JsonError> {
     let mut end = from.saturating_add(budget.saturating_mul(UTF8_BYTES_PER_COST)).min(text.len());
     // Back up to a character boundary. A character has at most three continuation bytes.
     for _ in 0..3 {
@@ -164,7 +166,7 @@ fn check_utf8(text: &[u8], from: usize, budget: &mut usize) -> Result<NextPart, 
     }
     let piece = text.get(from..end).unwrap_or_default();
     if simdutf8::basic::from_utf8(piece).is_err() {
-        return Err(invalid_utf8(text));
+        return Err(locate_utf8_error(text));
     }
     *budget = budget.saturating_sub(1 + piece.len() / UTF8_BYTES_PER_COST);
     Ok(if end == text.len() { NextPart::Beginning } else { NextPart::Utf8(end) })

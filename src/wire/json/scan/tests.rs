@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 
-fn kind(text: &[u8]) -> JsonFaultKind {
+fn scan_error_kind(text: &[u8]) -> JsonErrorKind {
     scan(text).unwrap_err().kind
 }
 
@@ -119,16 +119,16 @@ fn depth_is_bounded_at_128_for_arrays_and_objects() {
     let arrays = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
     let objects = |depth: usize| format!("{}0{}", "{\"a\":".repeat(depth), "}".repeat(depth));
     assert!(scan(arrays(128).as_bytes()).is_ok());
-    assert_eq!(kind(arrays(129).as_bytes()), JsonFaultKind::TooDeep);
+    assert_eq!(scan_error_kind(arrays(129).as_bytes()), JsonErrorKind::TooDeep);
     assert!(scan(objects(128).as_bytes()).is_ok());
-    assert_eq!(kind(objects(129).as_bytes()), JsonFaultKind::TooDeep);
+    assert_eq!(scan_error_kind(objects(129).as_bytes()), JsonErrorKind::TooDeep);
     assert!(scan(format!("[{}]", ["[]"; 500].join(",")).as_bytes()).is_ok(), "sibling arrays must not count as depth");
     let fault = scan(format!("{}0", "[".repeat(100_000)).as_bytes()).unwrap_err();
     assert_eq!(fault.to_string(), "nesting deeper than 128 at byte 128");
 }
 
 #[test]
-fn closing_brackets_match_their_own_at_every_depth() {
+fn closing_bracket_must_match_its_opening_bracket_at_every_depth() {
     // The container stack is a shifted bit set, so alternate arrays and objects up to the depth limit.
     let open: String = (0..64).map(|_| "[{\"a\":").collect();
     let close: String = (0..64).map(|_| "}]").collect();
@@ -166,7 +166,7 @@ fn every_truncated_document_is_rejected() {
 }
 
 /// Generates JSON-like token sequences, because random bytes rarely get past the first token.
-fn noise() -> impl Strategy<Value = Vec<u8>> {
+fn json_like_bytes() -> impl Strategy<Value = Vec<u8>> {
     let token = prop::sample::select(vec![
         "{", "}", "[", "]", ",", ":", "\"", "\"a\"", "\"a\":", "\\", "\\u", "\\ud83d", "\\u0041", "0", "1", "-", ".",
         "e", "+", "true", "null", " ", "      ", "\n", "\t", "\u{1}", "é", "😀", "12345678", "abcdefgh",
@@ -178,13 +178,13 @@ proptest! {
     /// `IgnoredAny` checks the grammar without parsing numbers or limiting depth. Our scanner also rejects deep nesting
     /// and invalid UTF-8 in skipped strings, but `noise` generates neither.
     #[test]
-    fn agrees_with_serde_json(text in noise()) {
+    fn agrees_with_serde_json(text in json_like_bytes()) {
         let theirs = serde_json::from_slice::<serde::de::IgnoredAny>(&text).is_ok();
         prop_assert_eq!(scan(&text).is_ok(), theirs, "{}", text.escape_ascii());
     }
 
     #[test]
-    fn sliced_scan_matches_one_pass_scan(text in noise(), budget in 1_usize..9) {
+    fn sliced_scan_matches_one_pass_scan(text in json_like_bytes(), budget in 1_usize..9) {
         let mut members = Vec::new();
         let whole = scan_members(&text, |member| members.push(member));
         let mut scan = SlicedScan::default();

@@ -49,7 +49,7 @@ enum OwnedIncoming {
     Fault(u16),
 }
 
-fn owned(incoming: &Incoming<'_>) -> OwnedIncoming {
+fn to_owned_incoming(incoming: &Incoming<'_>) -> OwnedIncoming {
     match incoming {
         Incoming::Text(text) => OwnedIncoming::Text(text.to_vec()),
         Incoming::TooLarge => OwnedIncoming::TooLarge,
@@ -67,12 +67,12 @@ fn feed(decoder: &mut MessageDecoder, bytes: &[u8], into: &mut Vec<OwnedIncoming
         let (consumed, incoming) = decoder.decode(&mut bytes[at..]);
         at += consumed;
         let Some(incoming) = incoming else { break };
-        into.push(owned(&incoming));
+        into.push(to_owned_incoming(&incoming));
     }
     assert_eq!(at, bytes.len(), "all input should be consumed unless a message is returned");
 }
 
-fn decoded_in<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<OwnedIncoming> {
+fn decode_pieces<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<OwnedIncoming> {
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 1_000);
     let mut all = Vec::new();
     for piece in pieces {
@@ -81,11 +81,11 @@ fn decoded_in<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<OwnedIncomi
     all
 }
 
-fn decoded(bytes: &[u8]) -> Vec<OwnedIncoming> {
-    decoded_in([bytes])
+fn decode_all(bytes: &[u8]) -> Vec<OwnedIncoming> {
+    decode_pieces([bytes])
 }
 
-fn text(text: &str) -> OwnedIncoming {
+fn text_message(text: &str) -> OwnedIncoming {
     OwnedIncoming::Text(text.into())
 }
 
@@ -108,13 +108,13 @@ fn mixed_stream() -> (Vec<u8>, Vec<OwnedIncoming>) {
         client_frame(FIN | TEXT, b"behind the close"),
     ];
     let expected = vec![
-        text("one"),
-        text(""),
+        text_message("one"),
+        text_message(""),
         OwnedIncoming::Ping(b"between".into()),
         OwnedIncoming::Pong,
-        text("fr€."),
-        text(&long),
-        text("two"),
+        text_message("fr€."),
+        text_message(&long),
+        text_message("two"),
         OwnedIncoming::Ping(vec![b'p'; 125]),
         OwnedIncoming::Close(Some(1000)),
     ];
@@ -124,13 +124,13 @@ fn mixed_stream() -> (Vec<u8>, Vec<OwnedIncoming>) {
 #[test]
 fn mixed_stream_decodes_when_split_at_any_byte() {
     let (stream, expected) = mixed_stream();
-    assert_eq!(decoded(&stream), expected);
+    assert_eq!(decode_all(&stream), expected);
     for cut in 0..stream.len() {
         let (head, tail) = stream.split_at(cut);
-        assert_eq!(decoded_in([head, tail]), expected, "cut at {cut}");
+        assert_eq!(decode_pieces([head, tail]), expected, "cut at {cut}");
     }
     for size in [1, 2, 3, 7, 64] {
-        assert_eq!(decoded_in(stream.chunks(size)), expected, "pieces of {size}");
+        assert_eq!(decode_pieces(stream.chunks(size)), expected, "pieces of {size}");
     }
 }
 
@@ -141,7 +141,7 @@ fn every_length_form_decodes_when_its_header_is_split() {
         let stream = client_frame(FIN | TEXT, message.as_bytes());
         for cut in (0..16.min(stream.len())).chain([stream.len() - 1]) {
             let (head, tail) = stream.split_at(cut);
-            assert_eq!(decoded_in([head, tail]), [text(&message)], "{len} bytes cut at {cut}");
+            assert_eq!(decode_pieces([head, tail]), [text_message(&message)], "{len} bytes cut at {cut}");
         }
     }
 }
@@ -178,20 +178,21 @@ fn invalid_frames_get_the_rfc_close_code() {
     for (section, frames, code) in cases {
         // Input after an error is discarded, and no part of the message is delivered.
         let stream = [frames.concat(), client_frame(FIN | TEXT, b"behind")].concat();
-        let came: Vec<_> = decoded(&stream).into_iter().filter(|owned| *owned != text("")).collect();
+        let came: Vec<_> = decode_all(&stream).into_iter().filter(|owned| *owned != text_message("")).collect();
         assert_eq!(came, [OwnedIncoming::Fault(code)], "{section}");
-        let came: Vec<_> = decoded_in(stream.chunks(3)).into_iter().filter(|owned| *owned != text("")).collect();
+        let came: Vec<_> =
+            decode_pieces(stream.chunks(3)).into_iter().filter(|owned| *owned != text_message("")).collect();
         assert_eq!(came, [OwnedIncoming::Fault(code)], "{section} in pieces");
     }
 }
 
 #[test]
 fn reserved_close_codes_are_answered_as_protocol_errors() {
-    assert_eq!(decoded(b"\x88\x80\0\0\0\0"), [OwnedIncoming::Close(None)]);
+    assert_eq!(decode_all(b"\x88\x80\0\0\0\0"), [OwnedIncoming::Close(None)]);
     for code in [1005_u16, 1006, 1015, 999, 5000] {
-        assert_eq!(decoded(&client_frame(CLOSE, &code.to_be_bytes())), [OwnedIncoming::Fault(1002)], "{code}");
+        assert_eq!(decode_all(&client_frame(CLOSE, &code.to_be_bytes())), [OwnedIncoming::Fault(1002)], "{code}");
     }
-    assert_eq!(decoded(&client_frame(CLOSE, b"\x03")), [OwnedIncoming::Fault(1002)]);
+    assert_eq!(decode_all(&client_frame(CLOSE, b"\x03")), [OwnedIncoming::Fault(1002)]);
 }
 
 #[test]
@@ -216,12 +217,12 @@ fn thousands_of_one_byte_fragments_are_stored_as_joined_bytes() {
     }
     assert_eq!(all, []);
     feed(&mut decoder, &client_frame(FIN | CONTINUATION, b"z"), &mut all);
-    assert_eq!(all, [text(&format!("{}z", "a".repeat(100_001)))]);
+    assert_eq!(all, [text_message(&format!("{}z", "a".repeat(100_001)))]);
     assert_eq!(decoder.held_bytes(), 0);
 }
 
 #[test]
-fn fragments_under_at_and_over_their_limit() {
+fn message_is_rejected_only_above_the_fragment_limit() {
     for (fragments, fits) in [(9, true), (10, true), (11, false)] {
         for payload in [&b""[..], b"a"] {
             let mut stream = client_frame(TEXT, payload);
@@ -239,7 +240,7 @@ fn fragments_under_at_and_over_their_limit() {
 }
 
 #[test]
-fn a_character_split_across_fragments_with_pings_between() {
+fn character_split_across_fragments_decodes_despite_pings_between() {
     let message = "€😀";
     let bytes: Vec<u8> = message.bytes().collect();
     let mut stream = client_frame(TEXT, &[]);
@@ -249,21 +250,21 @@ fn a_character_split_across_fragments_with_pings_between() {
         expected.push(OwnedIncoming::Ping(vec![nth as u8]));
         stream.extend(client_frame(if nth + 1 == bytes.len() { FIN } else { CONTINUATION }, &[*byte]));
     }
-    expected.push(text(message));
-    assert_eq!(decoded(&stream), expected);
+    expected.push(text_message(message));
+    assert_eq!(decode_all(&stream), expected);
     for size in 1..9 {
-        assert_eq!(decoded_in(stream.chunks(size)), expected, "pieces of {size}");
+        assert_eq!(decode_pieces(stream.chunks(size)), expected, "pieces of {size}");
     }
 }
 
 #[test]
 fn invalid_utf8_is_never_delivered() {
     for bad in [&b"\xed\xa0\x80"[..], b"\xf4\x90\x80\x80", b"\xc0\xaf", b"\xe2\x82"] {
-        assert_eq!(decoded(&client_frame(FIN | TEXT, bad)), [OwnedIncoming::Fault(1007)], "{bad:02x?}");
+        assert_eq!(decode_all(&client_frame(FIN | TEXT, bad)), [OwnedIncoming::Fault(1007)], "{bad:02x?}");
         for cut in 0..=bad.len() {
             let (one, two) = bad.split_at(cut);
             let stream = [client_frame(TEXT, one), client_frame(FIN | CONTINUATION, two)].concat();
-            assert_eq!(decoded(&stream), [OwnedIncoming::Fault(1007)], "{bad:02x?} in fragments cut at {cut}");
+            assert_eq!(decode_all(&stream), [OwnedIncoming::Fault(1007)], "{bad:02x?} in fragments cut at {cut}");
         }
     }
 }
@@ -272,13 +273,13 @@ fn invalid_utf8_is_never_delivered() {
 fn a_bad_byte_is_reported_before_its_frame_or_message_ends() {
     let mut frame = client_frame(FIN | TEXT, &[b"good \xed\xa0".as_slice(), &[b'a'; 100]].concat());
     frame.truncate(6 + 7);
-    assert_eq!(decoded_in([&frame[..12], &frame[12..]]), [OwnedIncoming::Fault(1007)]);
-    assert_eq!(decoded(&frame), [OwnedIncoming::Fault(1007)]);
-    assert_eq!(decoded(&frame[..12]), [], "0xed can still begin a valid character");
+    assert_eq!(decode_pieces([&frame[..12], &frame[12..]]), [OwnedIncoming::Fault(1007)]);
+    assert_eq!(decode_all(&frame), [OwnedIncoming::Fault(1007)]);
+    assert_eq!(decode_all(&frame[..12]), [], "0xed can still begin a valid character");
 }
 
 #[test]
-fn a_message_over_the_limit_is_refused_by_its_head() {
+fn oversized_message_is_rejected_at_its_frame_header() {
     let mut decoder = MessageDecoder::new(1_000, 1_000, 10);
     let mut all = Vec::new();
     feed(&mut decoder, &client_frame(FIN | TEXT, &[b'a'; 1_000]), &mut all);
@@ -294,7 +295,7 @@ fn a_message_over_the_limit_is_refused_by_its_head() {
 
     let mut huge = b"\x81\xff\x7f\xff\xff\xff\xff\xff\xff\xff".to_vec();
     huge.extend(MASK);
-    assert_eq!(decoded(&huge), [OwnedIncoming::Fault(1009)]);
+    assert_eq!(decode_all(&huge), [OwnedIncoming::Fault(1009)]);
 }
 
 #[test]
@@ -306,9 +307,9 @@ fn unacceptable_frame_fails_before_its_mask_arrives() {
         (b"\x81\xff\0\0\0\0\0\x10\0\x01", 1009),
         (b"\x01\xff\x7f\xff\xff\xff\xff\xff\xff\xff", 1009),
     ] {
-        assert_eq!(decoded(bytes), [OwnedIncoming::Fault(code)], "{bytes:02x?}");
-        assert_eq!(decoded_in(bytes.chunks(1)), [OwnedIncoming::Fault(code)], "{bytes:02x?}");
-        assert_eq!(decoded(&bytes[..bytes.len() - 1]), [], "{bytes:02x?}");
+        assert_eq!(decode_all(bytes), [OwnedIncoming::Fault(code)], "{bytes:02x?}");
+        assert_eq!(decode_pieces(bytes.chunks(1)), [OwnedIncoming::Fault(code)], "{bytes:02x?}");
+        assert_eq!(decode_all(&bytes[..bytes.len() - 1]), [], "{bytes:02x?}");
     }
 }
 
@@ -326,7 +327,7 @@ fn oversized_first_message_is_reported_at_once_and_discarded() {
     for size in [1, 7, 5_000] {
         // A first message at its limit passes, and the general limit applies to the next.
         let fits = [client_frame(FIN | TEXT, long(300).as_bytes()), client_frame(FIN | TEXT, long(1_000).as_bytes())];
-        assert_eq!(first(&fits, size, 1_000), [text(&long(300)), text(&long(1_000))]);
+        assert_eq!(first(&fits, size, 1_000), [text_message(&long(300)), text_message(&long(1_000))]);
         let too_large = [
             client_frame(TEXT, long(200).as_bytes()),
             client_frame(PING, b""),
@@ -367,7 +368,7 @@ fn declared_length_allocates_no_memory() {
 }
 
 #[test]
-fn a_whole_message_is_lent_from_the_input() {
+fn unfragmented_message_is_borrowed_from_the_input() {
     let mut bytes = client_frame(FIN | TEXT, b"lent");
     bytes.extend(client_frame(FIN | TEXT, b"next"));
     let place = bytes.as_ptr_range();
@@ -381,7 +382,7 @@ fn a_whole_message_is_lent_from_the_input() {
 }
 
 #[test]
-fn a_decoder_between_messages_holds_nothing() {
+fn decoder_holds_no_memory_between_messages() {
     let (stream, _) = mixed_stream();
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 10);
     let mut all = Vec::new();
@@ -400,7 +401,7 @@ fn a_decoder_between_messages_holds_nothing() {
 
 #[test]
 fn frames_from_a_third_party_client_decode() {
-    let mut client = WebSocket::from_raw_socket(Wire::default(), Role::Client, None);
+    let mut client = WebSocket::from_raw_socket(MemorySocket::default(), Role::Client, None);
     let long = "ä".repeat(70_000);
     client.send(Message::text("hello")).unwrap();
     client.send(Message::text(long.as_str())).unwrap();
@@ -408,15 +409,15 @@ fn frames_from_a_third_party_client_decode() {
     client.send(Message::Pong("unasked".into())).unwrap();
     client.close(Some(CloseFrame { code: 4001.into(), reason: Utf8Bytes::from_static("bye") })).unwrap();
     let expected = [
-        text("hello"),
-        text(&long),
+        text_message("hello"),
+        text_message(&long),
         OwnedIncoming::Ping(b"are you there".into()),
         OwnedIncoming::Pong,
         OwnedIncoming::Close(Some(4001)),
     ];
     let sent = client.get_ref().sent.clone();
-    assert_eq!(decoded(&sent), expected);
-    assert_eq!(decoded_in(sent.chunks(1_009)), expected);
+    assert_eq!(decode_all(&sent), expected);
+    assert_eq!(decode_pieces(sent.chunks(1_009)), expected);
 }
 
 #[test]
@@ -429,7 +430,8 @@ fn third_party_client_decodes_our_frames() {
     frame::encode_ping(&mut received, b"1");
     frame::encode_pong(&mut received, b"2");
     frame::encode_close(&mut received, Some(CloseCode::GOING_AWAY), "shutting down");
-    let mut client = WebSocket::from_raw_socket(Wire { received, ..Wire::default() }, Role::Client, None);
+    let mut client =
+        WebSocket::from_raw_socket(MemorySocket { received, ..MemorySocket::default() }, Role::Client, None);
     assert_eq!(client.read().unwrap(), Message::text("hello"));
     assert_eq!(client.read().unwrap(), Message::text("a".repeat(300)));
     assert_eq!(client.read().unwrap(), Message::text(long));
@@ -441,12 +443,12 @@ fn third_party_client_decodes_our_frames() {
 
 /// An in-memory socket.
 #[derive(Debug, Default)]
-struct Wire {
+struct MemorySocket {
     received: Vec<u8>,
     sent: Vec<u8>,
 }
 
-impl Read for Wire {
+impl Read for MemorySocket {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = into.len().min(self.received.len());
         into[..len].copy_from_slice(&self.received[..len]);
@@ -455,7 +457,7 @@ impl Read for Wire {
     }
 }
 
-impl Write for Wire {
+impl Write for MemorySocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.sent.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -467,7 +469,7 @@ impl Write for Wire {
 }
 
 /// Generates mostly valid frames, often in a valid order.
-fn frames() -> impl Strategy<Value = Vec<u8>> {
+fn arbitrary_frames() -> impl Strategy<Value = Vec<u8>> {
     let first = prop_oneof![
         6 => Just(FIN | TEXT),
         3 => Just(TEXT),
@@ -492,8 +494,8 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn outcome_does_not_depend_on_how_input_is_split(stream in frames(), sizes in prop::collection::vec(1_usize..40, 1..20)) {
-        let whole = decoded(&stream);
+    fn outcome_does_not_depend_on_how_input_is_split(stream in arbitrary_frames(), sizes in prop::collection::vec(1_usize..40, 1..20)) {
+        let whole = decode_all(&stream);
         let mut pieces = Vec::new();
         let mut rest = stream.as_slice();
         for size in sizes.iter().cycle() {
@@ -505,12 +507,12 @@ proptest! {
             rest = behind;
         }
         // Splitting may reveal an error before its frame ends, but never changes the outcome.
-        prop_assert_eq!(decoded_in(pieces), whole);
+        prop_assert_eq!(decode_pieces(pieces), whole);
     }
 
     #[test]
-    fn any_bytes_are_taken_without_panic_and_texts_are_utf8(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
-        for owned in decoded(&bytes) {
+    fn arbitrary_input_does_not_panic_and_decoded_texts_are_utf8(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+        for owned in decode_all(&bytes) {
             if let OwnedIncoming::Text(text) = owned {
                 prop_assert!(String::from_utf8(text).is_ok());
             }
@@ -519,7 +521,7 @@ proptest! {
 }
 
 #[test]
-fn a_message_that_came_in_pieces_is_taken_without_a_copy() {
+fn reassembled_message_converts_to_a_vec_without_copying() {
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 10);
     let mut frame = client_frame(0x81, b"hello");
     let (first, rest) = frame.split_at_mut(8);
@@ -532,10 +534,10 @@ fn a_message_that_came_in_pieces_is_taken_without_a_copy() {
 
 #[test]
 fn decoder_does_not_stay_paused_after_a_compressed_message_is_too_big() {
-    use crate::wire::deflate::{compressor, deflate};
+    use crate::wire::deflate::{deflate, new_compressor};
 
     let (limit, mut deflated) = (PAUSE_WORK as usize, Vec::new());
-    deflate(Some(&mut compressor()), &vec![b' '; 2 * limit], &mut deflated);
+    deflate(Some(&mut new_compressor()), &vec![b' '; 2 * limit], &mut deflated);
     let mut decoder = MessageDecoder::new(limit, limit, 1);
     decoder.accept_compressed();
     let mut all = Vec::new();

@@ -1,7 +1,7 @@
 //! Short sequences whose result depends on what a relay remembers besides its open questions.
 
-use super::everything_of;
-use super::reference::text;
+use super::reference::string_member;
+use super::unfiltered_list_request;
 use crate::model::store::{Deployment, Settings, Store};
 use crate::support::{EventBuilder, event};
 
@@ -12,8 +12,8 @@ fn cases() -> Vec<Case> {
     let at = |seq: u64, kind: &str| event("", seq).kind(kind).id(&format!("e{seq}"));
     let ask = |seq| at(seq, "attention.requested").data(r#"{"kind":"permission"}"#);
     let announce = |seq| ask(seq).data(r#"{"kind":"permission","respond_via":["oob"]}"#);
-    let resolve = |seq, id| at(seq, "attention.resolved").text("subject", id);
-    let time_out = |seq, id| at(seq, "attention.timeout").text("subject", id).agent("claude-code");
+    let resolve = |seq, id| at(seq, "attention.resolved").string_field("subject", id);
+    let time_out = |seq, id| at(seq, "attention.timeout").string_field("subject", id).agent("claude-code");
     let two_moved = [ask(0), time_out(1, "e0"), ask(2), time_out(3, "e2")];
     let call = at(4, "tool.requested");
     let after_two_moved = |more: &[EventBuilder]| [&two_moved[..], more].concat();
@@ -40,38 +40,46 @@ fn cases() -> Vec<Case> {
             &["e0"],
         ),
         ("a repeated call", after_two_moved(&[call.clone(), call.clone()]), &["e2"]),
-        ("a call and its result", after_two_moved(&[call, at(5, "tool.completed").text("cause", "e4")]), &["e2"]),
+        (
+            "a call and its result",
+            after_two_moved(&[call, at(5, "tool.completed").string_field("cause", "e4")]),
+            &["e2"],
+        ),
     ]
 }
 
 /// Publishes the cases side by side, and describes those with a wrong result.
-fn differences(store: Store, settings: &Settings, restarts: bool) -> Vec<String> {
+fn find_wrong_results(store: Store, settings: &Settings, restarts: bool) -> Vec<String> {
     let cases = cases();
     let mut deployment = Deployment::start(store, settings);
     for step in 0..cases.iter().map(|(_, events, _)| events.len()).max().unwrap() {
-        let event_of = |(session, events, _): &Case| Some(events.get(step)?.clone().text("session", session).build());
+        let event_of =
+            |(session, events, _): &Case| Some(events.get(step)?.clone().string_field("session", session).build());
         deployment.relay.publish(&Vec::from_iter(cases.iter().filter_map(event_of)));
         if restarts {
             deployment.restart(settings);
         }
     }
     let difference = |(session, _, expected): &Case| {
-        let page = everything_of(Some((*session).to_owned())).page(&deployment.relay, "/questions", &[]);
-        let ids = Vec::from_iter(page["questions"].as_array().unwrap().iter().map(|item| text(&item["event"], "id")));
+        let page =
+            unfiltered_list_request(Some((*session).to_owned())).fetch_page(&deployment.relay, "/questions", &[]);
+        let ids = Vec::from_iter(
+            page["questions"].as_array().unwrap().iter().map(|item| string_member(&item["event"], "id")),
+        );
         (ids != *expected).then(|| format!("{store:?} with {settings:?}, {session}: {ids:?} instead of {expected:?}"))
     };
     cases.iter().filter_map(difference).collect()
 }
 
 #[track_caller]
-fn expect_no_differences(restarts: bool) {
+fn expect_correct_results(restarts: bool) {
     let mut all = Vec::new();
     for store in Store::ALL {
-        all.extend(differences(store, &[], restarts));
+        all.extend(find_wrong_results(store, &[], restarts));
         // The buffers cannot recognize a repeated event once its session is evicted.
         // A snapshot has nothing of such a session but its open questions, so a late request then counts as new.
         if !(restarts && matches!(store, Store::Memory)) {
-            all.extend(differences(store, &[("AEP_MAX_SESSIONS", 1)], restarts));
+            all.extend(find_wrong_results(store, &[("AEP_MAX_SESSIONS", 1)], restarts));
         }
     }
     assert!(all.is_empty(), "\n{}", all.join("\n"));
@@ -80,11 +88,11 @@ fn expect_no_differences(restarts: bool) {
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn late_and_repeated_events_open_or_close_no_further_question() {
-    expect_no_differences(false);
+    expect_correct_results(false);
 }
 
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn a_restart_after_every_event_changes_no_result() {
-    expect_no_differences(true);
+    expect_correct_results(true);
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::model::feed::position;
-use crate::model::operation::{Listing, Rules, Token, timestamp};
+use crate::model::operation::{AttributeRules, ListRequest, Token, timestamp};
+use crate::model::subscription_reader::parse_position;
 
 pub const RUN_ENDS: [&str; 3] = ["run.finished", "run.failed", "run.cancelled"];
 pub const NAMING_TYPES: [&str; 3] = ["attention.answered", "attention.resolved", "attention.timeout"];
@@ -18,7 +18,7 @@ pub const TERMINAL_AGENTS: [&str; 2] = ["claude-code", "codex"];
 pub const STEPS: [&str; 3] = ["run.started", "session.started", "delegation.subagent.stopped"];
 
 /// Returns a string member, or "" if it is absent.
-pub fn text<'a>(object: &'a Value, member: &str) -> &'a str {
+pub fn string_member<'a>(object: &'a Value, member: &str) -> &'a str {
     object[member].as_str().unwrap_or_default()
 }
 
@@ -38,11 +38,13 @@ pub struct Model {
 impl Model {
     pub fn publish(&mut self, batch: &[Value], day: u64) {
         for event in batch.iter().filter(|event| event["seq"].is_u64()) {
-            let records = self.sessions.entry(text(event, "session").to_owned()).or_default();
+            let records = self.sessions.entry(string_member(event, "session").to_owned()).or_default();
             if records.iter().all(|record| record.event["id"] != event["id"]) {
                 self.arrivals += 1;
                 records.push(Record { event: event.clone(), arrival: self.arrivals, day });
-                records.sort_by_key(|record| (position(&record.event), record.event["type"] != "attention.requested"));
+                records.sort_by_key(|record| {
+                    (parse_position(&record.event), record.event["type"] != "attention.requested")
+                });
             }
         }
     }
@@ -56,10 +58,10 @@ impl Model {
     }
 
     /// Returns the open questions that a request selects, newest first.
-    pub fn open(&self, listing: &Listing, now: SystemTime) -> Vec<Question<'_>> {
+    pub fn open_questions(&self, listing: &ListRequest, now: SystemTime) -> Vec<Question<'_>> {
         let sessions = self.sessions.iter().filter(|(name, _)| listing.session.as_ref().is_none_or(|one| one == *name));
-        let mut open: Vec<_> = sessions.flat_map(|(_, records)| evaluate(records)).collect();
-        open.retain(|question| !question.has_expired(now) && selects(listing, question.request));
+        let mut open: Vec<_> = sessions.flat_map(|(_, records)| questions_left_open(records)).collect();
+        open.retain(|question| !question.has_expired(now) && is_selected_by(listing, question.request));
         open.sort_by_key(|question| std::cmp::Reverse(question.arrival));
         open
     }
@@ -74,19 +76,19 @@ pub struct Question<'a> {
 
 impl Question<'_> {
     /// Returns the question as a page lists it while no agent is connected.
-    pub fn item(&self, token: Token, capture: Option<&str>) -> Value {
+    pub fn to_list_item(&self, token: Token, capture: Option<&str>) -> Value {
         let ceiling = if token == Token::Approver && capture != Some("none") { Some("metadata") } else { capture };
         let reason = if !self.updates.is_empty() || excludes_control(self.request) {
             "terminal"
-        } else if token.may_answer(text(self.request, "session")) {
+        } else if token.may_answer(string_member(self.request, "session")) {
             "no-route"
         } else {
             "unauthorized"
         };
-        let mut item = json!({ "event": lower(self.request, ceiling), "answerable": false, "reason": reason });
+        let mut item = json!({ "event": lower_capture(self.request, ceiling), "answerable": false, "reason": reason });
         if !self.updates.is_empty() {
-            let readable = self.updates.iter().filter(|event| allows(&token.grant(), event));
-            item["updates"] = readable.map(|event| lower(event, ceiling)).collect();
+            let readable = self.updates.iter().filter(|event| rules_allow(&token.read_grant(), event));
+            item["updates"] = readable.map(|event| lower_capture(event, ceiling)).collect();
         }
         item
     }
@@ -105,26 +107,26 @@ impl Question<'_> {
 
     fn is_announced_by(&self, request: &Value) -> bool {
         let [moved_by] = self.updates[..] else { return false };
-        let next = position(moved_by).map(|(epoch, seq)| (epoch, seq + 1));
-        position(request) == next && excludes_control(request) && request["subject"].is_null()
+        let next = parse_position(moved_by).map(|(epoch, seq)| (epoch, seq + 1));
+        parse_position(request) == next && excludes_control(request) && request["subject"].is_null()
     }
 
     /// Returns whether a step may end this question, which must have moved without an announcement.
-    fn is_passed_by(&self, step: &Value) -> bool {
+    fn may_be_ended_by(&self, step: &Value) -> bool {
         let differs = |name| !step[name].is_null() && !self.request[name].is_null() && step[name] != self.request[name];
-        let continues_call = text(step, "type").starts_with("tool.") && step["type"] != "tool.requested";
+        let continues_call = string_member(step, "type").starts_with("tool.") && step["type"] != "tool.requested";
         let is_other_call = continues_call && differs("cause");
         self.updates.len() == 1 && !is_other_call && !differs("run")
     }
 }
 
 /// Returns the questions that a session's events leave open, apart from their deadlines.
-fn evaluate(records: &[Record]) -> Vec<Question<'_>> {
+fn questions_left_open(records: &[Record]) -> Vec<Question<'_>> {
     let mut open: Vec<Question<'_>> = Vec::new();
     let mut spent_calls = Vec::new();
     for Record { event, arrival, .. } in records {
         open.retain(|question| question.request["epoch"] == event["epoch"]);
-        match text(event, "type") {
+        match string_member(event, "type") {
             "attention.requested" => match open.iter_mut().find(|question| question.is_announced_by(event)) {
                 Some(question) => question.updates.push(event),
                 None => open.push(Question { arrival: *arrival, request: event, updates: Vec::new() }),
@@ -136,13 +138,14 @@ fn evaluate(records: &[Record]) -> Vec<Question<'_>> {
             "session.ended" => open.clear(),
             kind if NAMING_TYPES.contains(&kind) => open.retain(|question| !question.is_named_by(event)),
             kind if RUN_ENDS.contains(&kind) => open.retain(|question| question.request["run"] != event["run"]),
-            kind if STEPS.contains(&kind) => open.retain(|question| !question.is_passed_by(event)),
+            kind if STEPS.contains(&kind) => open.retain(|question| !question.may_be_ended_by(event)),
             kind if kind.starts_with("tool.") => {
-                let ended = unnamed_question_of(&open, event).filter(|_| !spent_calls.contains(&&event["cause"]));
+                let ended =
+                    question_ended_by_tool_event(&open, event).filter(|_| !spent_calls.contains(&&event["cause"]));
                 spent_calls.extend(ended.map(|_| &event["id"]));
                 open.retain(|question| {
                     let names_call = !question.request["cause"].is_null();
-                    !(Some(question.arrival) == ended || (names_call && question.is_passed_by(event)))
+                    !(Some(question.arrival) == ended || (names_call && question.may_be_ended_by(event)))
                 });
             }
             _ => {}
@@ -152,16 +155,16 @@ fn evaluate(records: &[Record]) -> Vec<Question<'_>> {
 }
 
 /// Chooses the one question that a tool event ends among those that name no call, and returns its arrival.
-fn unnamed_question_of(open: &[Question<'_>], call: &Value) -> Option<usize> {
-    let command = text(&call["data"]["args"], "command");
+fn question_ended_by_tool_event(open: &[Question<'_>], call: &Value) -> Option<usize> {
+    let command = string_member(&call["data"]["args"], "command");
     let quotations = [format!("— {command}\n"), format!("— {command} ("), command.to_owned()];
     let rank = |question: &&Question<'_>| {
-        let prompt = format!("{}\n", text(&question.request["data"], "prompt"));
+        let prompt = format!("{}\n", string_member(&question.request["data"], "prompt"));
         let quotation = quotations.iter().position(|quotation| !command.is_empty() && prompt.contains(quotation));
         let is_of_other_tool = question.request["subject"] != call["subject"];
-        (quotation.unwrap_or(quotations.len()), is_of_other_tool, position(question.updates[0]))
+        (quotation.unwrap_or(quotations.len()), is_of_other_tool, parse_position(question.updates[0]))
     };
-    let unnamed = open.iter().filter(|question| question.is_passed_by(call) && question.request["cause"].is_null());
+    let unnamed = open.iter().filter(|question| question.may_be_ended_by(call) && question.request["cause"].is_null());
     unnamed.min_by_key(rank).map(|question| question.arrival)
 }
 
@@ -170,27 +173,27 @@ fn excludes_control(event: &Value) -> bool {
 }
 
 fn moves_to_terminal(event: &Value) -> bool {
-    match text(event, "type") {
+    match string_member(event, "type") {
         "attention.resolved" => excludes_control(event),
-        "attention.timeout" => excludes_control(event) || TERMINAL_AGENTS.contains(&text(event, "agent")),
+        "attention.timeout" => excludes_control(event) || TERMINAL_AGENTS.contains(&string_member(event, "agent")),
         _ => false,
     }
 }
 
-fn allows(rules: &Rules, event: &Value) -> bool {
-    rules.0.iter().all(|(attribute, _)| rules.allows(attribute, text(event, attribute)))
+fn rules_allow(rules: &AttributeRules, event: &Value) -> bool {
+    rules.0.iter().all(|(attribute, _)| rules.allows(attribute, string_member(event, attribute)))
 }
 
-fn selects(listing: &Listing, request: &Value) -> bool {
-    let time = text(request, "time");
-    allows(&listing.view.filter, request)
-        && allows(&listing.view.token.grant(), request)
+fn is_selected_by(listing: &ListRequest, request: &Value) -> bool {
+    let time = string_member(request, "time");
+    rules_allow(&listing.view.filter, request)
+        && rules_allow(&listing.view.token.read_grant(), request)
         && listing.since.is_none_or(|since| *timestamp(since) <= *time)
         && listing.until.is_none_or(|until| *time <= *timestamp(until))
 }
 
 /// Applies a capture ceiling. Only requests are above `metadata`, and only their prompts are sensitive.
-fn lower(event: &Value, ceiling: Option<&str>) -> Value {
+fn lower_capture(event: &Value, ceiling: Option<&str>) -> Value {
     let mut lowered = event.clone();
     match ceiling {
         Some("none") => {
@@ -199,7 +202,8 @@ fn lower(event: &Value, ceiling: Option<&str>) -> Value {
         }
         Some("metadata" | "redacted") if event["capture"] == "full" => {
             let subject = event["subject"].as_str().map(|subject| format!(": {subject}")).unwrap_or_default();
-            lowered["data"]["prompt"] = json!(format!("{} requests permission{subject}", text(event, "agent")));
+            lowered["data"]["prompt"] =
+                json!(format!("{} requests permission{subject}", string_member(event, "agent")));
             lowered["capture"] = json!("metadata");
         }
         _ => {}

@@ -6,9 +6,9 @@ use std::process::Child;
 use serde_json::{Value, json};
 
 use crate::codex::{configure_codex, run_in_network_namespace, start_codex, start_model};
-use crate::hooks::{Home, PATIENT};
+use crate::hooks::{PATIENT, TempHome};
 use crate::namespace::assert_isolated;
-use crate::setup::{install_program, succeeded, write_script};
+use crate::setup::{expect_success, install_program, write_script};
 use crate::support::*;
 
 fn wait_for_exit(mut exec: Child) {
@@ -20,9 +20,9 @@ fn wait_for_exit(mut exec: Child) {
 fn after_a_new_setup_the_real_codex_exec_waits_only_on_request() {
     run_in_network_namespace(|| {
         assert_isolated();
-        let home = Home::new();
+        let home = TempHome::new();
         let (model, _tool_outputs) = start_model();
-        let run = |arguments: &[&str]| succeeded(home.aep_relay(arguments).output().unwrap());
+        let run = |arguments: &[&str]| expect_success(home.aep_relay(arguments).output().unwrap());
         run(&["setup", "--agent=codex"]);
         let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
         let relay = Relay::start(|options| {
@@ -42,7 +42,7 @@ fn after_a_new_setup_the_real_codex_exec_waits_only_on_request() {
         configure_codex(&home, model);
         let mut questions = Sse::subscribe(&relay, &[("filter", r#"{"type":"attention.requested"}"#)]);
         let exec = start_codex(&home, &home.0);
-        let question = questions.message().json();
+        let question = questions.next_message().json();
         let [session, id] = ["session", "id"].map(|name| question[name].as_str().unwrap());
         run(&["send", session, "respond", "--subject", id, "--option=allow"]);
         wait_for_exit(exec);
@@ -55,10 +55,10 @@ fn after_a_new_setup_the_real_codex_exec_waits_only_on_request() {
 fn the_real_codex_runs_its_users_hooks_while_ours_are_changed_broken_or_removed() {
     run_in_network_namespace(|| {
         assert_isolated();
-        let home = Home::new();
+        let home = TempHome::new();
         let (model, _tool_outputs) = start_model();
         let program = install_program(&home.0.join("programs"));
-        let set_up = || succeeded(home.command(&program).args(["setup", "--agent=codex"]).output().unwrap());
+        let set_up = || expect_success(home.command(&program).args(["setup", "--agent=codex"]).output().unwrap());
         set_up();
 
         // The user's hooks follow ours, in a later group and in our own group. Ours are those of 0.4.0.
@@ -89,7 +89,7 @@ fn the_real_codex_runs_its_users_hooks_while_ours_are_changed_broken_or_removed(
         write_script(&program, "echo unexpected argument >&2; exit 2");
         expect_run("the program fails with status 2");
 
-        let run = |arguments: &[&str]| succeeded(home.aep_relay(arguments).output().unwrap());
+        let run = |arguments: &[&str]| expect_success(home.aep_relay(arguments).output().unwrap());
         run(&["setup", "--remove"]);
         let removed = fs::read_to_string(&path).unwrap();
         assert!(!removed.contains("hook codex"), "{removed}");

@@ -34,12 +34,12 @@ fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
     let chromium = Chromium::find();
     let [tsc, vite] = ["axe/node_modules/.bin/tsc", "vite/node_modules/.bin/vite"]
         .map(|program| Path::new(ROOT).join("target/ci").join(program));
-    require::present(
+    require::unwrap_or_explain(
         "TypeScript and Vite",
         "bash .ci/run node_packages",
         (tsc.exists() && vite.exists()).then_some(()),
     );
-    let (relay, project, address) = (Relay::plain(), scratch_directory("vite"), free_address());
+    let (relay, project, address) = (Relay::start_default(), scratch_directory("vite"), free_address());
     install(&project, &relay);
     expect_success(Command::new(tsc).current_dir(&project));
     expect_success(Command::new(&vite).arg("build").current_dir(&project));
@@ -48,15 +48,15 @@ fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
     let _server = Program::start(preview.current_dir(&project));
     wait_until("Vite serves the build", || TcpStream::connect(address).is_ok());
     let mut page = Page::open(&chromium, &relay, &format!("http://{address}/"));
-    page.wait("the application", "window.follow");
+    page.wait_until_true("the application", "window.follow");
 
-    relay.publish(&numbered("s", 0..2));
+    relay.publish(&numbered_events("s", 0..2));
     page.evaluate(&format!("window.subscription = follow('http://{}'); 0", relay.address()));
-    page.wait("the subscription is live", "subscription.status.state === 'live'");
+    page.wait_until_true("the subscription is live", "subscription.status.state === 'live'");
     assert_eq!(page.evaluate("shown"), json!(["s:0", "s:1"]));
 
     let error = page.evaluate("try { createWithoutUrl() } catch (error) { String(error) }");
     assert_eq!(error, "TypeError: RelayClient needs the relay's address in its `url` option");
     page.evaluate("window.copy = new CopiedClient().subscribe(); 0");
-    page.wait("the copy fails", "copy.status.state === 'failed' && copy.status.reason.includes('`url`')");
+    page.wait_until_true("the copy fails", "copy.status.state === 'failed' && copy.status.reason.includes('`url`')");
 }

@@ -30,10 +30,10 @@ impl EventBacklog {
         was_accepted: bool,
     ) -> io::Result<bool> {
         let (mut oldest_events, mut is_needed) = (String::new(), false);
-        for (session, event) in self.oldest_events()? {
+        for (session, event) in self.oldest_event_per_session()? {
             // The hook's own session counts here, so that the hooks of all refused sessions share one record.
             // A background process that is sending a session may have an outdated token.
-            if self.try_sender(&session)?.is_some() || (was_accepted && self.is_being_drained()?) {
+            if self.try_lock_sending(&session)?.is_some() || (was_accepted && self.is_being_drained()?) {
                 oldest_events += &event;
                 is_needed |= session != own_session;
             }
@@ -43,10 +43,11 @@ impl EventBacklog {
         }
         let record = self.path.with_extension(if was_accepted { "after-success" } else { "after-refusal" });
         let fingerprint = short_hash(oldest_events.as_bytes());
-        if age(&record).is_some_and(|age| age < HANDOVER_INTERVAL) && fs::read(&record)? == fingerprint.as_bytes() {
+        if file_age(&record).is_some_and(|age| age < HANDOVER_INTERVAL) && fs::read(&record)? == fingerprint.as_bytes()
+        {
             return Ok(false);
         }
-        let _repeated_sooner = files::open(&record).and_then(|mut file| file.write_all(fingerprint.as_bytes()));
+        let _repeated_sooner = files::open_private(&record).and_then(|mut file| file.write_all(fingerprint.as_bytes()));
         Ok(true)
     }
 
@@ -69,7 +70,8 @@ impl EventBacklog {
         drop(standby);
         let (mut refused, mut failures) = (HashSet::new(), HashMap::<String, u32>::new());
         loop {
-            let mut sessions: Vec<String> = self.oldest_events()?.into_iter().map(|(session, _)| session).collect();
+            let mut sessions: Vec<String> =
+                self.oldest_event_per_session()?.into_iter().map(|(session, _)| session).collect();
             sessions.retain(|session| !refused.contains(session));
             if sessions.is_empty() {
                 return Ok(());
@@ -78,7 +80,9 @@ impl EventBacklog {
             sessions.sort_by_key(|session| failures.get(session));
             let mut pause = RETRY_INTERVAL;
             // A session that a hook is sending is checked again later, because that hook may time out.
-            if let Some(lock) = sessions.iter().find_map(|session| self.try_sender(session).transpose()).transpose()? {
+            if let Some(lock) =
+                sessions.iter().find_map(|session| self.try_lock_sending(session).transpose()).transpose()?
+            {
                 let Err(error) = send(&lock) else { continue };
                 match error.downcast_ref() {
                     Some(LinkError::Failed(_) | LinkError::Timeout(_)) => {}
@@ -94,7 +98,7 @@ impl EventBacklog {
                 *failures.entry(lock.session.clone()).or_default() += 1;
             }
             loop {
-                if started.elapsed() > RETRY_TIME && age(&self.path).is_none_or(|age| age > RETRY_TIME) {
+                if started.elapsed() > RETRY_TIME && file_age(&self.path).is_none_or(|age| age > RETRY_TIME) {
                     return Err("the relay has not returned, so the events wait for a later hook".into());
                 }
                 thread::sleep(pause);
@@ -108,7 +112,7 @@ impl EventBacklog {
 }
 
 /// Returns the time since a file was last changed.
-fn age(path: &Path) -> Option<Duration> {
+fn file_age(path: &Path) -> Option<Duration> {
     path.metadata().ok()?.modified().ok()?.elapsed().ok()
 }
 
@@ -117,7 +121,7 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
-    use crate::commands::client::error::RelayRefusal;
+    use crate::commands::client::error::RelayRejection;
 
     /// A backlog in a temporary directory, with one event in each of the sessions `a` and `b`.
     struct TemporaryBacklog(EventBacklog);
@@ -137,9 +141,9 @@ mod tests {
             let send = |lock: &SendingLock| -> HookResult<()> {
                 requests += &lock.session;
                 if requests.len() <= count {
-                    return Err(LinkError::Refused(RelayRefusal::read(status, "")).into());
+                    return Err(LinkError::Refused(RelayRejection::parse(status, "")).into());
                 }
-                Ok(self.0.remove(&self.0.events(&lock.session)?)?)
+                Ok(self.0.remove(&self.0.session_events(&lock.session)?)?)
             };
             let _seen_in_requests = self.0.drain(started, || false, send);
             requests
@@ -153,7 +157,7 @@ mod tests {
     }
 
     fn set_age(path: &Path, seconds: u64) {
-        files::open(path).unwrap().set_modified(SystemTime::now() - Duration::from_secs(seconds)).unwrap();
+        files::open_private(path).unwrap().set_modified(SystemTime::now() - Duration::from_secs(seconds)).unwrap();
     }
 
     #[test]
@@ -175,14 +179,14 @@ mod tests {
         let send = |lock: &SendingLock| -> HookResult<()> {
             let Some(until) = limited_until else {
                 limited_until = Some(Instant::now() + delay);
-                let refusal = RelayRefusal { retry_after: Some(delay), ..RelayRefusal::read(429, "") };
+                let refusal = RelayRejection { retry_after: Some(delay), ..RelayRejection::parse(429, "") };
                 return Err(LinkError::Refused(refusal).into());
             };
             assert!(Instant::now() >= until, "the request came before the rate limit ended");
-            Ok(backlog.remove(&backlog.events(&lock.session)?)?)
+            Ok(backlog.remove(&backlog.session_events(&lock.session)?)?)
         };
         let is_down = || {
-            assert!(backlog.try_sender("a").unwrap().is_some(), "the session's hooks cannot send");
+            assert!(backlog.try_lock_sending("a").unwrap().is_some(), "the session's hooks cannot send");
             false
         };
         backlog.drain(Instant::now(), is_down, send).unwrap();
@@ -201,9 +205,9 @@ mod tests {
     }
 
     #[test]
-    fn an_accepted_hook_hands_over_the_events_that_a_background_process_is_sending() {
+    fn successful_hook_starts_a_drain_even_while_a_background_process_is_sending() {
         let backlog = TemporaryBacklog::new();
-        let _sending = backlog.0.try_sender("a").unwrap().unwrap();
+        let _sending = backlog.0.try_lock_sending("a").unwrap().unwrap();
         assert!(!backlog.0.claim_handover("b", true).unwrap(), "another hook sends its own events");
         let _draining = files::lock(&backlog.0.path.with_extension("drain")).unwrap();
         assert!(!backlog.0.claim_handover("b", false).unwrap());
@@ -211,10 +215,10 @@ mod tests {
     }
 
     #[test]
-    fn the_same_events_are_handed_over_once_a_minute_and_after_the_first_success() {
+    fn background_drain_starts_once_a_minute_and_after_the_first_success() {
         let TemporaryBacklog(backlog) = &TemporaryBacklog::new();
         let claim = |was_accepted| backlog.claim_handover("a", was_accepted).unwrap();
-        let sending = backlog.sender("b").unwrap();
+        let sending = backlog.lock_sending("b").unwrap();
         assert!(!claim(true), "the session's own hook is sending");
         drop(sending);
         assert_eq!([false, false, true, true].map(claim), [true, false, true, false]);

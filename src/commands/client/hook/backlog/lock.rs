@@ -20,7 +20,7 @@ pub(in crate::commands::client::hook) struct SendingLock {
 
 impl SendingLock {
     /// Locks the file at `path` with `lock`. Starts again if the previous holder has removed the file meanwhile.
-    fn take(
+    fn acquire_with(
         session: &str,
         path: PathBuf,
         lock: impl Fn(&Path) -> io::Result<Option<File>>,
@@ -34,8 +34,9 @@ impl SendingLock {
         Ok(None)
     }
 
-    fn wait(session: &str, path: PathBuf) -> io::Result<Self> {
-        Self::take(session, path, |path| files::lock(path).map(Some))?.ok_or_else(|| io::ErrorKind::WouldBlock.into())
+    fn acquire(session: &str, path: PathBuf) -> io::Result<Self> {
+        Self::acquire_with(session, path, |path| files::lock(path).map(Some))?
+            .ok_or_else(|| io::ErrorKind::WouldBlock.into())
     }
 }
 
@@ -47,29 +48,29 @@ impl Drop for SendingLock {
 }
 
 impl EventBacklog {
-    fn sender_path(&self, session: &str) -> PathBuf {
+    fn sending_lock_path(&self, session: &str) -> PathBuf {
         self.path.with_extension(format!("{}.sender", short_hash(session.as_bytes())))
     }
 
     /// Waits until no other process is sending the session's events.
-    pub(in crate::commands::client::hook) fn sender(&self, session: &str) -> io::Result<SendingLock> {
-        SendingLock::wait(session, self.sender_path(session))
+    pub(in crate::commands::client::hook) fn lock_sending(&self, session: &str) -> io::Result<SendingLock> {
+        SendingLock::acquire(session, self.sending_lock_path(session))
     }
 
     /// Returns `None` if another process is sending the session's events.
-    pub(super) fn try_sender(&self, session: &str) -> io::Result<Option<SendingLock>> {
-        SendingLock::take(session, self.sender_path(session), files::try_lock)
+    pub(super) fn try_lock_sending(&self, session: &str) -> io::Result<Option<SendingLock>> {
+        SendingLock::acquire_with(session, self.sending_lock_path(session), files::try_lock)
     }
 
-    /// Waits like [`Self::sender`], but fails after `timeout`.
-    pub(in crate::commands::client::hook) fn sender_within(
+    /// Waits like [`Self::lock_sending`], but fails after `timeout`.
+    pub(in crate::commands::client::hook) fn lock_sending_with_timeout(
         &self,
         session: &str,
         timeout: Duration,
     ) -> io::Result<SendingLock> {
         // A thread waits in the lock's queue, where polling would lose to every hook that does.
-        let (path, session, (sender, locked)) = (self.sender_path(session), session.to_owned(), mpsc::channel());
-        let wait = move || drop(sender.send(SendingLock::wait(&session, path)));
+        let (path, session, (sender, locked)) = (self.sending_lock_path(session), session.to_owned(), mpsc::channel());
+        let wait = move || drop(sender.send(SendingLock::acquire(&session, path)));
         thread::Builder::new().name("lock".to_owned()).spawn(wait)?;
         locked.recv_timeout(timeout).map_err(|_| {
             io::Error::new(io::ErrorKind::TimedOut, "earlier events are still being sent; see --timeout")

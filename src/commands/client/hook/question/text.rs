@@ -34,13 +34,13 @@ impl<'a> QuestionText<'a> {
         self.filter
     }
 
-    /// Returns whether a [part](Self::part) was truncated.
-    pub(super) fn is_too_long(&self) -> bool {
+    /// Returns whether a [part](Self::format_part) was truncated.
+    pub(super) fn was_truncated(&self) -> bool {
         self.is_too_long
     }
 
     /// Returns the warning if anything was masked. Masks look alike, so it also says whether their values differ.
-    pub(super) fn warning(&self) -> Option<String> {
+    pub(super) fn masking_warning(&self) -> Option<String> {
         let warning = if self.is_doubtful { DOUBTFUL_MASK } else { ANY_MASK };
         match (self.hidden.len(), self.hidden.iter().collect::<HashSet<_>>().len()) {
             (0, _) if !self.is_doubtful => None,
@@ -50,8 +50,8 @@ impl<'a> QuestionText<'a> {
         }
     }
 
-    fn filtered(&mut self, text: &str, kind: TextKind, bytes_max: usize) -> Option<String> {
-        let shown = self.filter.text_within(text, kind, bytes_max)?;
+    fn filter_and_truncate(&mut self, text: &str, kind: TextKind, bytes_max: usize) -> Option<String> {
+        let shown = self.filter.filter_and_truncate(text, kind, bytes_max)?;
         // Free text runs nothing, unlike the parts of a permission request.
         self.is_doubtful |= shown.is_doubtful && kind != TextKind::Prose;
         self.hidden.extend(shown.hidden);
@@ -59,53 +59,53 @@ impl<'a> QuestionText<'a> {
     }
 
     /// Returns free text as the capture level allows it, or `None` below `redacted`.
-    pub(super) fn prose(&mut self, text: &str) -> Option<String> {
-        self.filtered(text, TextKind::Prose, CONTENT_BYTES_MAX)
+    pub(super) fn filter_prose(&mut self, text: &str) -> Option<String> {
+        self.filter_and_truncate(text, TextKind::Prose, CONTENT_BYTES_MAX)
     }
 
     /// Returns a label as the capture level allows it. Below `redacted`, the id stands in for it.
-    pub(super) fn label(&mut self, label: Option<String>, id: &str) -> String {
-        label.and_then(|label| self.prose(&label)).unwrap_or_else(|| id.to_owned())
+    pub(super) fn filter_label(&mut self, label: Option<String>, id: &str) -> String {
+        label.and_then(|label| self.filter_prose(&label)).unwrap_or_else(|| id.to_owned())
     }
 
     /// Returns a choice's description, until the form's descriptions total [`CONTENT_BYTES_MAX`].
-    pub(super) fn description(&mut self, text: &str) -> Option<String> {
+    pub(super) fn filter_description(&mut self, text: &str) -> Option<String> {
         if text.is_empty() || self.description_bytes >= CONTENT_BYTES_MAX {
             return None;
         }
-        let shown = self.filtered(text, TextKind::Prose, DESCRIPTION_BYTES_MAX)?;
+        let shown = self.filter_and_truncate(text, TextKind::Prose, DESCRIPTION_BYTES_MAX)?;
         self.description_bytes += shown.len();
         Some(shown)
     }
 
     /// Formats a part of a permission request.
-    pub(super) fn part(&mut self, text: &str, kind: TextKind) -> String {
+    pub(super) fn format_part(&mut self, text: &str, kind: TextKind) -> String {
         self.is_too_long |= text.len() > PROMPT_BYTES_MAX;
-        self.filtered(text, kind, PROMPT_BYTES_MAX).unwrap_or_default()
+        self.filter_and_truncate(text, kind, PROMPT_BYTES_MAX).unwrap_or_default()
     }
 
     /// Formats a value of this `kind`. Without a kind, the value is a secret.
-    pub(super) fn value(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
-        let Some(kind) = self.filter.unless_masked(kind) else {
+    pub(super) fn format_value(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
+        let Some(kind) = self.filter.kind_unless_masked(kind) else {
             // A whole structure may hold more than a secret.
             self.is_doubtful |= matches!(value.kind, Kind::Array | Kind::Object);
             self.hidden.push(value.string_lossy().map_or_else(|| value.text.to_owned(), String::from));
             return SECRET.to_owned();
         };
         match value.kind {
-            Kind::String => self.part(&readable_text(value), kind),
+            Kind::String => self.format_part(&readable_text(value), kind),
             Kind::Array => {
                 let mut previous = None;
-                let elements = value
-                    .elements()
-                    .map(|element| self.nested(element, kind.of_element(previous.replace(element), element)));
+                let elements = value.elements().map(|element| {
+                    self.format_nested_value(element, kind.for_element(previous.replace(element), element))
+                });
                 format!("[{}]", elements.collect::<Vec<_>>().join(", "))
             }
             Kind::Object => {
                 let members = value.members().map(|member| {
                     let name = unescape(member.name).unwrap_or(member.name.into());
-                    let shown = self.nested(member.value, kind.of_member(value, &name, member.value));
-                    format!("{}: {shown}", self.part(&name, TextKind::Argument))
+                    let shown = self.format_nested_value(member.value, kind.for_member(value, &name, member.value));
+                    format!("{}: {shown}", self.format_part(&name, TextKind::Argument))
                 });
                 format!("{{{}}}", members.collect::<Vec<_>>().join(", "))
             }
@@ -114,13 +114,13 @@ impl<'a> QuestionText<'a> {
     }
 
     /// Formats a value within an array or object, where strings need quotes to show where they end.
-    fn nested(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
-        let text = self.value(value, kind);
+    fn format_nested_value(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
+        let text = self.format_value(value, kind);
         if value.kind == Kind::String { format!("{text:?}") } else { text }
     }
 
     /// Formats the tool's argument `name`.
-    pub(super) fn argument(&mut self, arguments: Value<'_>, name: &str, value: Value<'_>) -> String {
-        self.value(value, TextKind::Argument.of_member(arguments, name, value))
+    pub(super) fn format_argument(&mut self, arguments: Value<'_>, name: &str, value: Value<'_>) -> String {
+        self.format_value(value, TextKind::Argument.for_member(arguments, name, value))
     }
 }

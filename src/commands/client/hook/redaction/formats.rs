@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use super::findings::{MaskedParts, has_shell_syntax, run_length};
-use super::shapes::is_hyphenated_phrase;
+use super::heuristics::is_hyphenated_phrase;
+use super::masked_parts::{MaskedParts, has_shell_syntax, word_prefix_length};
 use super::shell::ShellRole;
 use super::values::is_harmless;
 
@@ -31,7 +31,7 @@ const WEBHOOKS: [&str; 3] = ["hooks.slack.com/services/", "discord.com/api/webho
 /// The least length of a user's name in a URL that is taken for a token.
 const URL_TOKEN_BYTES_MIN: usize = 20;
 
-pub(super) fn find(parts: &mut MaskedParts<'_>) {
+pub(super) fn mask_known_formats(parts: &mut MaskedParts<'_>) {
     let text = parts.text();
     for (prefixes, others, length_min) in KEYS {
         prefixes
@@ -42,7 +42,7 @@ pub(super) fn find(parts: &mut MaskedParts<'_>) {
     find_jwts(parts);
     for (start, webhook) in WEBHOOKS.iter().flat_map(|webhook| text.match_indices(webhook)) {
         let start = start + webhook.len();
-        parts.mask(start..start + run_length(parts.line_after(start), "/:_-"));
+        parts.mask(start..start + word_prefix_length(parts.line_after(start), "/:_-"));
     }
     for (start, _) in text.match_indices("://") {
         find_url_credentials(parts, start + 3);
@@ -56,7 +56,7 @@ pub(super) fn find(parts: &mut MaskedParts<'_>) {
             && !password.starts_with(['$', '%'])
             && !parts.has_role(range.clone(), ShellRole::Separator)
         {
-            parts.doubt_if(has_shell_syntax(password));
+            parts.flag_may_hide_command(has_shell_syntax(password));
             parts.mask(range);
         }
     }
@@ -75,7 +75,7 @@ fn find_keys(parts: &mut MaskedParts<'_>, prefix: &str, others: &str, length_min
             continue;
         }
         let rest = &text[start + prefix.len()..];
-        let body = rest[..run_length(rest, others)].trim_end_matches('.');
+        let body = rest[..word_prefix_length(rest, others)].trim_end_matches('.');
         let is_phrase = prefix == "sk-" && is_hyphenated_phrase(body);
         if body.len() >= length_min && !is_phrase {
             end = start + prefix.len() + body.len();
@@ -90,7 +90,7 @@ fn find_jwts(parts: &mut MaskedParts<'_>) {
         if start < searched {
             continue;
         }
-        searched = start + run_length(&text[start..], "_.-");
+        searched = start + word_prefix_length(&text[start..], "_.-");
         if text[start..searched].matches('.').count() >= 2 {
             let token = &text[start..searched];
             // A full stop after the signature ends a sentence.
@@ -104,8 +104,10 @@ fn find_jwts(parts: &mut MaskedParts<'_>) {
 fn mask_key(parts: &mut MaskedParts<'_>, key: Range<usize>) {
     let before = parts.line_before(key.start);
     let follows_flag = before.trim_end().rsplit(' ').next().is_some_and(|word| word.starts_with("--"));
-    let is_operand = before.ends_with(' ') && parts.role(key.start) == ShellRole::Unquoted && !follows_flag;
-    parts.doubt_if(is_operand || (before.ends_with('/') && !parts.text()[key.end..].starts_with(['@', ':'])));
+    let is_operand = before.ends_with(' ') && parts.shell_role_at(key.start) == ShellRole::Unquoted && !follows_flag;
+    parts.flag_may_hide_command(
+        is_operand || (before.ends_with('/') && !parts.text()[key.end..].starts_with(['@', ':'])),
+    );
     parts.mask(key);
 }
 
@@ -119,7 +121,7 @@ fn find_url_credentials(parts: &mut MaskedParts<'_>, start: usize) {
     let authority = &url[..url.find(['/', '?', '#']).unwrap_or(url.len())];
     let colon = authority.find(':').filter(|_| !url.starts_with('['));
     let Some((colon, first_at)) = colon.and_then(|colon| Some((colon, colon + url[colon..].find('@')?))) else {
-        let user = &url[..run_length(url, "_-")];
+        let user = &url[..word_prefix_length(url, "_-")];
         let is_token = user.len() >= URL_TOKEN_BYTES_MIN && user.contains(|character: char| character.is_ascii_digit());
         if is_token && url[user.len()..].starts_with('@') {
             parts.mask(start..start + user.len());
@@ -138,14 +140,14 @@ fn find_url_credentials(parts: &mut MaskedParts<'_>, start: usize) {
         if (is_port && is_host && !starts_password) || (user.starts_with("git@") && !is_port) {
             return;
         }
-        parts.doubt_if(is_port);
+        parts.flag_may_hide_command(is_port);
     }
     if password.starts_with('$') && is_harmless(password, false) {
         return;
     }
     let range = start + colon + 1..start + colon + 1 + password.len();
-    let end = (start..range.end).find(|at| parts.role(*at) == ShellRole::Separator).unwrap_or(range.end);
+    let end = (start..range.end).find(|at| parts.shell_role_at(*at) == ShellRole::Separator).unwrap_or(range.end);
     let range = range.start..end.max(range.start);
-    parts.doubt_if(has_shell_syntax(&parts.text()[range.clone()]));
+    parts.flag_may_hide_command(has_shell_syntax(&parts.text()[range.clone()]));
     parts.mask(range);
 }

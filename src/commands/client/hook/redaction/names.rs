@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::LazyLock;
 
-use super::shell::is_among;
+use super::shell::is_in_word_list;
 
 /// Endings of a secret's name, without separators.
 const ENDINGS: &str = "password passwd passphrase passcode secret token apikey accesskey privatekey privkey secretkey \
@@ -33,7 +33,7 @@ const SETTINGS: &str = "account action address client cmd code command data data
     role schema scope server ssl sslmode state target tenant timeout to type uid uri url user username version";
 
 /// Splits a name into lowercase words, at punctuation and where a capital follows a small letter.
-fn words(name: &str) -> Vec<String> {
+fn split_words(name: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut follows_small = false;
     for character in name.chars() {
@@ -50,8 +50,10 @@ fn words(name: &str) -> Vec<String> {
 }
 
 pub(in crate::commands::client::hook) fn is_secret_name(name: &str) -> bool {
-    let mut words = words(name);
-    while words.last().is_some_and(|word| is_among(word, QUALIFIERS) || word.bytes().all(|byte| byte.is_ascii_digit()))
+    let mut words = split_words(name);
+    while words
+        .last()
+        .is_some_and(|word| is_in_word_list(word, QUALIFIERS) || word.bytes().all(|byte| byte.is_ascii_digit()))
     {
         words.pop();
     }
@@ -61,18 +63,18 @@ pub(in crate::commands::client::hook) fn is_secret_name(name: &str) -> bool {
     let is_variable = !name.contains(char::is_lowercase);
     ENDINGS.split_ascii_whitespace().any(|ending| joined.ends_with(ending))
         || name.ends_with("SECRET_ID")
-        || (is_among(last, LAST_WORDS) && !is_among(name, "PWD PASS"))
-        || (is_among(last, "key pat salt")
+        || (is_in_word_list(last, LAST_WORDS) && !is_in_word_list(name, "PWD PASS"))
+        || (is_in_word_list(last, "key pat salt")
             && (is_variable || others.first().is_some_and(|first| first == "x"))
-            && before.is_some_and(|kind| !is_among(kind, OPEN_KEYS)))
+            && before.is_some_and(|kind| !is_in_word_list(kind, OPEN_KEYS)))
         || (is_variable
-            && others.iter().any(|word| is_among(word, "password secret token"))
-            && !is_among(last, DESCRIPTIONS))
+            && others.iter().any(|word| is_in_word_list(word, "password secret token"))
+            && !is_in_word_list(last, DESCRIPTIONS))
 }
 
 /// Returns whether a secret's name is unambiguous, unlike `auth` or `pass`, which also name services and steps.
-pub(super) fn is_explicit_name(name: &str) -> bool {
-    let joined = words(name).concat();
+pub(super) fn is_unambiguous_secret_name(name: &str) -> bool {
+    let joined = split_words(name).concat();
     EXPLICIT_ENDINGS.split(' ').any(|ending| joined.ends_with(ending))
 }
 
@@ -83,15 +85,15 @@ pub(super) fn is_password_name(name: &str) -> bool {
 }
 
 /// Returns whether a word names an access check, as `requireAdmin` does.
-pub(super) fn is_check_name(word: &str) -> bool {
-    let is_check = |first: &String| is_among(first, SWITCHES) || is_among(first, CHECKS);
+pub(super) fn is_access_check_name(word: &str) -> bool {
+    let is_check = |first: &String| is_in_word_list(first, SWITCHES) || is_in_word_list(first, CHECKS);
     word.bytes().all(|byte| byte.is_ascii_alphabetic())
-        && matches!(words(word).as_slice(), [first, _, ..] if is_check(first))
+        && matches!(split_words(word).as_slice(), [first, _, ..] if is_check(first))
 }
 
 /// Returns whether a name such as `billing_key` holds a secret if its value looks random.
 pub(super) fn is_key_name(name: &str) -> bool {
-    matches!(words(name).as_slice(), [.., kind, last] if last == "key" && !is_among(kind, OPEN_KEYS))
+    matches!(split_words(name).as_slice(), [.., kind, last] if last == "key" && !is_in_word_list(kind, OPEN_KEYS))
 }
 
 /// Returns whether `name` is more likely a setting's name than a piece of a password.
@@ -100,14 +102,14 @@ pub(super) fn is_setting_name(name: &str) -> bool {
     let is_compound = name.len() > 6 && name.contains(['_', '.']) && name.split(['_', '.']).all(is_word);
     is_compound
         || is_secret_name(name)
-        || words(name).iter().any(|word| word.len() > 2 && is_among(word, SETTINGS))
-        || is_among(name, SETTINGS)
+        || split_words(name).iter().any(|word| word.len() > 2 && is_in_word_list(word, SETTINGS))
+        || is_in_word_list(name, SETTINGS)
 }
 
 /// Returns whether `word` is a flag whose value is the next word, and a secret.
 pub(super) fn is_secret_flag(word: &str) -> bool {
     let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    let is_switch = || words(word).first().is_some_and(|first| is_among(first, SWITCHES));
+    let is_switch = || split_words(word).first().is_some_and(|first| is_in_word_list(first, SWITCHES));
     word.starts_with('-') && is_plain && is_secret_name(word) && !is_switch()
 }
 

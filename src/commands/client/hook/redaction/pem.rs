@@ -5,20 +5,20 @@
 
 use std::ops::Range;
 
-use super::findings::{MaskedParts, run_length};
+use super::masked_parts::{MaskedParts, word_prefix_length};
 use super::shell::ShellRole;
 
 const DASHES: &str = "-----";
 /// The least length of base64 text that is masked even if its line has other words.
 const ENCODED_BYTES_MIN: usize = 16;
 
-pub(super) fn find(parts: &mut MaskedParts<'_>) {
+pub(super) fn mask_pem_blocks(parts: &mut MaskedParts<'_>) {
     let text = parts.text();
     let begins = text.match_indices("-----BEGIN ").map(|(start, word)| (start, word, true));
     let ends = text.match_indices("-----END ").map(|(start, word)| (start, word, false));
     let markers = begins.chain(ends).filter_map(|(start, word, is_begin)| {
         let label = start + word.len();
-        let end = label + run_length(&text[label..], " ");
+        let end = label + word_prefix_length(&text[label..], " ");
         text[end..].starts_with(DASHES).then_some((start..end + DASHES.len(), is_begin))
     });
     let mut markers: Vec<(Range<usize>, bool)> = markers.collect();
@@ -51,9 +51,9 @@ fn mask_block(parts: &mut MaskedParts<'_>, begin: Option<Range<usize>>, body: Ra
             let is_last = index + 1 == runs.len() && pieces.len() > count && end.is_some();
             let is_alone = runs.len() == 1 && (begin.is_some() || pieces.is_empty());
             let may_be_program = !word.contains(|character: char| character.is_ascii_uppercase() || character == '=');
-            let is_shown = may_be_program && parts.role(run.start) != ShellRole::Quoted;
-            if is_encoded(word) || ((is_alone || is_last) && !is_shown) {
-                parts.doubt_if(may_be_program || parts.role(run.start) != ShellRole::Quoted);
+            let is_shown = may_be_program && parts.shell_role_at(run.start) != ShellRole::Quoted;
+            if looks_like_base64(word) || ((is_alone || is_last) && !is_shown) {
+                parts.flag_may_hide_command(may_be_program || parts.shell_role_at(run.start) != ShellRole::Quoted);
                 pieces.push(run.clone());
             }
         }
@@ -109,6 +109,6 @@ fn base64_runs(text: &str, Range { start: mut at, end }: Range<usize>) -> Vec<Ve
 }
 
 /// Returns whether a run has the share of capitals that base64 has, and that paths and identifiers lack.
-fn is_encoded(run: &str) -> bool {
+fn looks_like_base64(run: &str) -> bool {
     run.len() >= ENCODED_BYTES_MIN && run.bytes().filter(u8::is_ascii_uppercase).count() * 6 >= run.len()
 }

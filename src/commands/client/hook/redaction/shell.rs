@@ -59,19 +59,19 @@ struct HereDocument {
 }
 
 /// Returns whether `word` is one of the space-separated words of `list`.
-pub(super) fn is_among(word: &str, list: &str) -> bool {
+pub(super) fn is_in_word_list(word: &str, list: &str) -> bool {
     list.split_ascii_whitespace().any(|listed| listed == word)
 }
 
 impl<'a> ShellSyntax<'a> {
-    pub(super) fn of(text: &'a str) -> Self {
+    pub(super) fn parse(text: &'a str) -> Self {
         let roles = vec![ShellRole::Quoted; text.len()];
         let mut syntax = Self { text, roles, substitutions: HashMap::new(), runs_data: false };
         syntax.read_commands(0..text.len(), None, 0);
         syntax
     }
 
-    pub(super) fn role(&self, at: usize) -> ShellRole {
+    pub(super) fn role_at(&self, at: usize) -> ShellRole {
         self.roles.get(at).copied().unwrap_or(ShellRole::Separator)
     }
 
@@ -81,7 +81,7 @@ impl<'a> ShellSyntax<'a> {
     }
 
     /// Returns whether the command turns data into code, as `eval`, `| sh` and `$PROGRAM` do.
-    pub(super) fn runs_data(&self) -> bool {
+    pub(super) fn executes_data_as_code(&self) -> bool {
         self.runs_data
     }
 
@@ -90,7 +90,7 @@ impl<'a> ShellSyntax<'a> {
     }
 
     /// Gives a role to `count` bytes, and returns the position after them.
-    fn mark(&mut self, at: usize, count: usize, role: ShellRole) -> usize {
+    fn assign_role(&mut self, at: usize, count: usize, role: ShellRole) -> usize {
         let end = (at + count).min(self.roles.len());
         self.roles[at.min(end)..end].fill(role);
         end
@@ -104,30 +104,30 @@ impl<'a> ShellSyntax<'a> {
         let (mut command, mut documents) = (SimpleCommand::default(), Vec::new());
         while at < end {
             at = match self.bytes(at..end) {
-                [byte, ..] if Some(*byte) == closer => return self.mark(at, 1, ShellRole::Separator),
-                [b' ' | b'\t' | b'\r', ..] => self.mark(at, 1, ShellRole::Separator),
-                [b'\\', b'\n', ..] => self.mark(at, 2, ShellRole::Separator),
+                [byte, ..] if Some(*byte) == closer => return self.assign_role(at, 1, ShellRole::Separator),
+                [b' ' | b'\t' | b'\r', ..] => self.assign_role(at, 1, ShellRole::Separator),
+                [b'\\', b'\n', ..] => self.assign_role(at, 2, ShellRole::Separator),
                 [b'\n', ..] => {
                     command = SimpleCommand::default();
-                    let next = self.mark(at, 1, ShellRole::Separator);
-                    documents.drain(..).fold(next, |at, document| self.read_document(at..end, &document, depth))
+                    let next = self.assign_role(at, 1, ShellRole::Separator);
+                    documents.drain(..).fold(next, |at, document| self.read_here_document(at..end, &document, depth))
                 }
                 [byte @ (b';' | b'&' | b'|' | b')'), ..] => {
                     command = SimpleCommand { follows_pipe: *byte == b'|', ..SimpleCommand::default() };
-                    self.mark(at, 1, ShellRole::Separator)
+                    self.assign_role(at, 1, ShellRole::Separator)
                 }
                 [b'(', ..] => {
                     command.is_redirecting = false;
-                    let inner = self.mark(at, 1, ShellRole::Separator);
+                    let inner = self.assign_role(at, 1, ShellRole::Separator);
                     self.read_commands(inner..end, Some(b')'), depth + 1)
                 }
                 [b'<', b'<', b'<', ..] => {
                     self.runs_data |= command.has_shell;
-                    self.mark(at, 3, ShellRole::Separator)
+                    self.assign_role(at, 3, ShellRole::Separator)
                 }
                 [b'<', b'<', rest @ ..] => {
                     let padding = rest.iter().take_while(|byte| b"- \t".contains(byte)).count();
-                    let start = self.mark(at, 2 + padding, ShellRole::Separator);
+                    let start = self.assign_role(at, 2 + padding, ShellRole::Separator);
                     let next = self.read_word(start..end, ShellRole::Unquoted, false, closer, depth);
                     let word = String::from_utf8_lossy(self.bytes(start..next));
                     let delimiter = word.replace(['\'', '"', '\\'], "");
@@ -141,11 +141,11 @@ impl<'a> ShellSyntax<'a> {
                 }
                 [b'<' | b'>', ..] => {
                     command.is_redirecting = true;
-                    self.mark(at, 1, ShellRole::Separator)
+                    self.assign_role(at, 1, ShellRole::Separator)
                 }
                 rest @ [b'#', ..] => {
                     let length = rest.iter().take_while(|byte| **byte != b'\n' && Some(**byte) != closer).count();
-                    self.mark(at, length, ShellRole::Quoted)
+                    self.assign_role(at, length, ShellRole::Quoted)
                 }
                 _ => self.read_command_word(at..end, &mut command, closer, depth),
             };
@@ -174,13 +174,13 @@ impl<'a> ShellSyntax<'a> {
         let word = self.text.get(start..end).unwrap_or_default();
         let name = word.rsplit('/').next().unwrap_or(word);
         if is_program {
-            let reads_code = is_among(name, SHELLS) || is_among(name, INTERPRETERS);
+            let reads_code = is_in_word_list(name, SHELLS) || is_in_word_list(name, INTERPRETERS);
             self.runs_data |= word.contains(['$', '`']) || name == "eval" || (command.follows_pipe && reads_code);
-            command.has_wrapper = is_among(name, WRAPPERS);
+            command.has_wrapper = is_in_word_list(name, WRAPPERS);
             command.has_program = !command.has_wrapper;
         }
-        command.has_shell |= is_among(name, SHELLS);
-        command.has_evaluator |= is_among(name, EVALUATORS);
+        command.has_shell |= is_in_word_list(name, SHELLS);
+        command.has_evaluator |= is_in_word_list(name, EVALUATORS);
         (command.is_redirecting, command.previous_word) = (false, word);
         end
     }
@@ -199,15 +199,15 @@ impl<'a> ShellSyntax<'a> {
         while at < end {
             at = match self.bytes(at..end) {
                 [byte, ..] if b" \t\r\n;&|()<>".contains(byte) || Some(*byte) == closer => break,
-                [b'\\', _, ..] => self.mark(at, 2, role),
+                [b'\\', _, ..] => self.assign_role(at, 2, role),
                 [b'`', ..] | [b'$', b'(', ..] => self.read_substitution(at..end, depth),
                 rest @ ([b'\'' | b'"', ..] | [b'$', b'\'', ..]) => {
-                    let inner = self.mark(at, if rest[0] == b'$' { 2 } else { 1 }, ShellRole::QuoteMark);
+                    let inner = self.assign_role(at, if rest[0] == b'$' { 2 } else { 1 }, ShellRole::QuoteMark);
                     let close = if rest[0] == b'"' {
-                        self.read_expanded(inner..end, Some(b'"'), ShellRole::Quoted, depth)
+                        self.read_expandable_text(inner..end, Some(b'"'), ShellRole::Quoted, depth)
                     } else {
                         let length = quoted_length(self.bytes(inner..end), b"'", rest[0] == b'$');
-                        self.mark(inner, length.unwrap_or(end - inner), ShellRole::Quoted)
+                        self.assign_role(inner, length.unwrap_or(end - inner), ShellRole::Quoted)
                     };
                     // In double quotes, an escaped quote would be read wrongly as part of a word.
                     let has_escapes = rest[0] != b'\'' && self.bytes(inner..close).contains(&b'\\');
@@ -221,23 +221,29 @@ impl<'a> ShellSyntax<'a> {
                             .filter(|old| **old == ShellRole::Quoted)
                             .for_each(|old| *old = role);
                     }
-                    self.mark(close, usize::from(close < end), ShellRole::QuoteMark)
+                    self.assign_role(close, usize::from(close < end), ShellRole::QuoteMark)
                 }
-                _ => self.mark(at, 1, role),
+                _ => self.assign_role(at, 1, role),
             };
         }
         at
     }
 
     /// Reads text in which only substitutions are special, and returns the position of `closer`.
-    fn read_expanded(&mut self, range: Range<usize>, closer: Option<u8>, role: ShellRole, depth: usize) -> usize {
+    fn read_expandable_text(
+        &mut self,
+        range: Range<usize>,
+        closer: Option<u8>,
+        role: ShellRole,
+        depth: usize,
+    ) -> usize {
         let Range { start: mut at, end } = range;
         while at < end {
             at = match self.bytes(at..end) {
                 [byte, ..] if Some(*byte) == closer => break,
-                [b'\\', _, ..] => self.mark(at, 2, role),
+                [b'\\', _, ..] => self.assign_role(at, 2, role),
                 [b'`', ..] | [b'$', b'(', ..] => self.read_substitution(at..end, depth),
-                _ => self.mark(at, 1, role),
+                _ => self.assign_role(at, 1, role),
             };
         }
         at
@@ -245,14 +251,14 @@ impl<'a> ShellSyntax<'a> {
 
     fn read_substitution(&mut self, range: Range<usize>, depth: usize) -> usize {
         let (length, closer) = if self.bytes(range.clone()).starts_with(b"`") { (1, b'`') } else { (2, b')') };
-        let inner = self.mark(range.start, length, ShellRole::Separator);
+        let inner = self.assign_role(range.start, length, ShellRole::Separator);
         let end = self.read_commands(inner..range.end, Some(closer), depth + 1);
         self.substitutions.insert(range.start, end);
         end
     }
 
     /// Reads the body of a here-document and the line with its delimiter.
-    fn read_document(&mut self, range: Range<usize>, document: &HereDocument, depth: usize) -> usize {
+    fn read_here_document(&mut self, range: Range<usize>, document: &HereDocument, depth: usize) -> usize {
         let lines = self.bytes(range.clone()).split_inclusive(|byte| *byte == b'\n');
         let length: usize =
             lines.take_while(|line| line.trim_ascii() != document.delimiter.as_bytes()).map(<[u8]>::len).sum();
@@ -260,10 +266,10 @@ impl<'a> ShellSyntax<'a> {
         if document.is_code {
             self.read_commands(body.clone(), None, depth + 1);
         } else if document.is_expanded {
-            self.read_expanded(body.clone(), None, ShellRole::Quoted, depth);
+            self.read_expandable_text(body.clone(), None, ShellRole::Quoted, depth);
         }
         let delimiter = self.bytes(body.end..range.end).iter().take_while(|byte| **byte != b'\n').count();
-        self.mark(body.end, delimiter, ShellRole::Separator)
+        self.assign_role(body.end, delimiter, ShellRole::Separator)
     }
 }
 

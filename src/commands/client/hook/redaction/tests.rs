@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::personal::PII;
+use super::personal_data::PII;
 use super::*;
 
 const KEY_LINES: [&str; 3] = [
@@ -17,7 +17,7 @@ fn redact(text: &str, kind: TextKind) -> RedactedText {
     redactor.redact(text, kind, text.len())
 }
 
-fn pem(separator: &str) -> String {
+fn pem_block(separator: &str) -> String {
     ["-----BEGIN RSA PRIVATE KEY-----", &KEY_LINES.join(separator), "-----END RSA PRIVATE KEY-----"].join(separator)
 }
 
@@ -45,7 +45,7 @@ fn a_secret_in_a_visible_part_of_a_long_masked_value_is_masked() {
 }
 
 #[test]
-fn everyday_commands_lose_only_their_secrets() {
+fn only_secrets_are_masked_in_everyday_commands() {
     let cases = [
         "SECRET_KEY=«x» PGPASSWORD=«y» STRIPE_KEY=«z» DB_PASSWORD_2=«w» ./deploy.sh",
         "export GITHUB_TOKEN_CI='«abc»' && make",
@@ -103,7 +103,7 @@ fn everyday_commands_lose_only_their_secrets() {
 }
 
 #[test]
-fn settings_and_source_code_lose_only_their_secrets() {
+fn only_secrets_are_masked_in_settings_and_source_code() {
     let cases = [
         "DB_PASSWORD=«x1» API-KEY: «x2» passwd = «x3» run",
         "token: Bearer «abc» x",
@@ -177,7 +177,7 @@ fn ordinary_text_is_unchanged() {
 }
 
 #[test]
-fn a_mask_never_covers_what_a_command_plainly_runs() {
+fn a_mask_never_hides_the_program_that_a_command_runs() {
     let cases = [
         "token=«x»;reboot",
         "token=«x»&&reboot",
@@ -326,7 +326,7 @@ fn a_label_within_a_block_still_masks_its_next_line() {
 }
 
 #[test]
-fn a_mask_that_may_cover_a_program_or_target_is_doubtful() {
+fn a_mask_that_may_hide_a_program_or_target_is_flagged() {
     let cases = [
         "TOKEN=«reboot»; $TOKEN",
         "TOKEN=«src»; rm -rf \"${TOKEN}\"",
@@ -355,7 +355,7 @@ fn a_mask_that_may_cover_a_program_or_target_is_doubtful() {
 
 #[test]
 fn a_pem_block_is_masked_however_it_is_written() {
-    let (block, escaped, [first, second, last]) = (pem("\n"), pem("\\n"), KEY_LINES);
+    let (block, escaped, [first, second, last]) = (pem_block("\n"), pem_block("\\n"), KEY_LINES);
     let commands = [
         format!("PRIVATE_KEY=\"«{block}»\" ./deploy.sh"),
         format!("echo '«{escaped}»' > key.pem"),
@@ -365,8 +365,8 @@ fn a_pem_block_is_masked_however_it_is_written() {
     let texts = [
         format!("private_key = \"\"\"«{block}»\"\"\"\nconnect()"),
         format!("const privateKey = `«{block}»`;"),
-        format!("a «{}» b", pem(" ")),
-        format!("a «{}» b", pem("\r\n    ")),
+        format!("a «{}» b", pem_block(" ")),
+        format!("a «{}» b", pem_block("\r\n    ")),
         format!("'«-----BEGIN X-----\\n{first}»\\n' +\n'«{last}\\n-----END X-----»'"),
         format!("1\t-----BEGIN X-----\n2\t«{first}»\n3\t«{last}»\n4\t-----END X-----"),
         format!("-----BEGIN X-----\nProc-Type: 4,ENCRYPTED\n\n«{first}\n{second}»\nthe rest is cut"),
@@ -399,7 +399,7 @@ const PYTHON: TextKind = TextKind::Source(SourceLanguage::Python);
 const RUST: TextKind = TextKind::Source(SourceLanguage::Rust);
 
 #[test]
-fn a_source_file_loses_only_its_strings_comments_and_numbers() {
+fn only_strings_comments_and_numbers_are_masked_in_a_source_file() {
     let cases = [
         "auth: adminOnly",
         "f({ token: userJWTToken, apiKey: defaultAPIKeyForUser })",
@@ -478,7 +478,7 @@ fn a_statement_without_punctuation_stays_visible_in_a_source_file_only() {
 }
 
 #[test]
-fn a_parenthesis_does_not_make_a_secret_a_function() {
+fn a_secret_with_a_parenthesis_is_not_mistaken_for_a_function_call() {
     assert_masks(PYTHON, None, &["password = «correcthorsebattery(z»"]);
     for secret in ["a8f3k2j9d0s7h4g6", "k9x2m7q4", "correcthorse7battery", "ab123456", "123456"] {
         for text in [format!("api_key = {secret}(x)"), format!("password = {secret}(z")] {
@@ -501,7 +501,7 @@ fn the_strings_and_markup_of_ruby_and_php_are_masked() {
         ("a.php", "<h1>Login (staging) password: hunterpw</h1>\n<?php"),
         ("a.php", "<?php `\npassword = hunterpw\n`;"),
     ] {
-        let found = redact(text, SourceLanguage::of_file(path).map_or(TextKind::Argument, TextKind::Source));
+        let found = redact(text, SourceLanguage::from_path(path).map_or(TextKind::Argument, TextKind::Source));
         assert!(!found.text.contains("hunterpw"), "{text:?} became {found:?}");
     }
 }
@@ -610,7 +610,7 @@ proptest! {
 }
 
 /// Text that starts, ends or resembles a match of some rule.
-fn noise() -> impl Strategy<Value = String> {
+fn noise_text() -> impl Strategy<Value = String> {
     let fragments = "PRIVATE_KEY=~token: ~password = ~Bearer ~Authorization: Basic ~--password ~curl -u ~mysql -p~\
                      https://~ada:~@example.org~-----BEGIN X-----~-----END X-----~eyJ~sk-~\"~'~\"\"\"~`~$(~)~${~\\~\\n~\n~ ~\
                      ;~|~&~#~<<E\n~<~>~=~:~,~/~sh -c ~ssh ~echo ~é~語~word~+49 30 ~secret: |\n ~name: token\nvalue: ";
@@ -624,7 +624,7 @@ fn any_kind() -> impl Strategy<Value = TextKind> {
 }
 
 /// Ways to pass the secret `¤` in a command.
-fn labelled_form() -> impl Strategy<Value = &'static str> {
+fn labelled_secret_form() -> impl Strategy<Value = &'static str> {
     select(vec![
         "SECRET_KEY=¤ run",
         "export DB_PASSWORD=\"¤\"",
@@ -641,8 +641,8 @@ fn labelled_form() -> impl Strategy<Value = &'static str> {
 proptest! {
     #[test]
     fn a_recognizable_secret_never_survives_whatever_surrounds_it(
-        before in noise(),
-        after in noise(),
+        before in noise_text(),
+        after in noise_text(),
         kind in any_kind(),
         body in "[A-Z0-9]{36}",
         form in select(vec!["ghp_¤", "glpat-¤", "AIza¤", "AKIA¤", "xoxb-¤", " sk-¤", "eyJhbGciOi.¤.c2ln", "open sesame"]),
@@ -650,16 +650,16 @@ proptest! {
     ) {
         let masked = redact(&format!("{before}{}{after}", form.replace('¤', &body)), kind).text;
         prop_assert!(!masked.contains(&body[..12]) && !masked.contains("sesame"), "{masked}");
-        let masked = redact(&format!("{before}{}{after}", pem(separator)), kind).text;
+        let masked = redact(&format!("{before}{}{after}", pem_block(separator)), kind).text;
         prop_assert!(KEY_LINES.iter().all(|line| !masked.contains(&line[..6])), "{masked}");
     }
 
     #[test]
     fn a_labelled_secret_never_survives_whatever_surrounds_it(
-        before in noise(),
-        after in noise(),
+        before in noise_text(),
+        after in noise_text(),
         kind in any_kind(),
-        form in labelled_form(),
+        form in labelled_secret_form(),
         secret in "[A-Z]{8}[a-z0-9/+_.!-]{0,8}[A-Z]{8}",
     ) {
         let masked = redact(&format!("{before}\n{} {after}", form.replace('¤', &secret)), kind).text;
@@ -668,10 +668,10 @@ proptest! {
 
     #[test]
     fn a_program_and_its_target_stay_visible_whatever_precedes_them(
-        decoy in noise(),
-        form in labelled_form(),
+        decoy in noise_text(),
+        form in labelled_secret_form(),
         wrapper in select(vec!["; ¤", "&&¤", "|¤", "\n¤", "$(¤)", "`¤`", " token=\"$(¤)\"", " <(¤)", ";TOKEN= ¤"]),
-        after in noise(),
+        after in noise_text(),
     ) {
         // Quoted, the decoy is one harmless word.
         let decoy = format!("'{}'", decoy.replace('\'', r"'\''"));

@@ -5,11 +5,11 @@
 
 use std::ops::Range;
 
-use super::findings::{MaskedParts, has_shell_syntax, mask_at, run_length};
+use super::heuristics::is_ordinary_name;
+use super::masked_parts::{MaskedParts, find_mask_at, has_shell_syntax, word_prefix_length};
 use super::names::{is_secret_name, is_setting_name};
-use super::shapes::is_ordinary_name;
-use super::shell::{ShellRole, is_among, quoted_length};
-use super::source::SourceCode;
+use super::shell::{ShellRole, is_in_word_list, quoted_length};
+use super::source_code::SourceCode;
 
 /// A longer path or expression is masked. Otherwise each label within it would start another search for its end.
 const VISIBLE_BYTES_MAX: usize = 1024;
@@ -40,7 +40,7 @@ pub(super) struct ValueMasker<'a, 'b> {
 
 impl<'a, 'b> ValueMasker<'a, 'b> {
     pub(super) fn new(parts: &'b mut MaskedParts<'a>, source: SourceCode) -> Self {
-        Self { earlier: parts.joined(), masked: vec![false; parts.text().len()], parts, source }
+        Self { earlier: parts.merged_masks(), masked: vec![false; parts.text().len()], parts, source }
     }
 
     /// Returns whether a byte belongs to a masked value. A substitution within a value does not.
@@ -61,10 +61,10 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
     pub(super) fn mask(&mut self, start: usize, extent: ValueExtent, is_doubtful: bool) -> Option<usize> {
         let text = self.parts.text();
         let is_detached = text[..start].ends_with([' ', '\t', '\n']);
-        let pieces = match self.parts.role(start) {
-            ShellRole::Quoted => Vec::from_iter(self.text_value(start, extent)),
+        let pieces = match self.parts.shell_role_at(start) {
+            ShellRole::Quoted => Vec::from_iter(self.text_value_range(start, extent)),
             ShellRole::Program if is_detached => return None,
-            _ => self.shell_value(start, extent),
+            _ => self.shell_value_ranges(start, extent),
         };
         let is_visible = matches!(pieces.as_slice(), [only] if is_harmless(&text[only.clone()], is_detached));
         if is_visible && pieces[0].len() <= VISIBLE_BYTES_MAX {
@@ -79,10 +79,12 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
         for piece in &pieces {
             let value = text[piece.clone()].trim_end().trim_end_matches("\\n");
             let first = piece.start + value.len() - value.trim_start().len();
-            let is_judged = mask_at(&self.earlier, first).is_some_and(|mask| mask.end >= piece.start + value.len());
+            let is_judged =
+                find_mask_at(&self.earlier, first).is_some_and(|mask| mask.end >= piece.start + value.len());
             let may_hide_setting = value.split_once(',').is_some_and(|(_, rest)| assigned_name(rest).is_some());
-            self.parts
-                .doubt_if(is_doubtful || is_visible || (!is_judged && (has_shell_syntax(value) || may_hide_setting)));
+            self.parts.flag_may_hide_command(
+                is_doubtful || is_visible || (!is_judged && (has_shell_syntax(value) || may_hide_setting)),
+            );
             self.parts.mask(piece.clone());
             self.masked[piece.clone()].fill(true);
         }
@@ -90,15 +92,15 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
     }
 
     /// Returns the literal pieces of the rest of a shell word.
-    fn shell_value(&mut self, start: usize, extent: ValueExtent) -> Vec<Range<usize>> {
+    fn shell_value_ranges(&mut self, start: usize, extent: ValueExtent) -> Vec<Range<usize>> {
         let (mut pieces, mut at) = (Vec::<Range<usize>>::new(), start);
         let mut is_new_piece = true;
         loop {
-            match self.parts.role(at) {
-                ShellRole::Separator => match self.parts.shell().and_then(|shell| shell.substitution_end(at)) {
+            match self.parts.shell_role_at(at) {
+                ShellRole::Separator => match self.parts.shell_syntax().and_then(|shell| shell.substitution_end(at)) {
                     Some(end) => (at, is_new_piece) = (end - 1, true),
                     None if !pieces.is_empty() && self.splits_password(at, extent) => {
-                        self.parts.doubt_if(true);
+                        self.parts.flag_may_hide_command(true);
                         is_new_piece = true;
                     }
                     None => return pieces,
@@ -120,21 +122,21 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
     /// Returns whether the separator at `at` is an `&` in an unquoted password, and no program follows it.
     fn splits_password(&self, at: usize, extent: ValueExtent) -> bool {
         self.parts.text().as_bytes().get(at) == Some(&b'&')
-            && self.parts.role(at + 1) == ShellRole::Unquoted
+            && self.parts.shell_role_at(at + 1) == ShellRole::Unquoted
             && !self.starts_next_setting(at, extent)
     }
 
     /// Returns a value in a settings file, in source code or in prose. Within a command, it ends with the quotes or the
     /// here-document that contain it.
-    fn text_value(&self, start: usize, extent: ValueExtent) -> Option<Range<usize>> {
+    fn text_value_range(&self, start: usize, extent: ValueExtent) -> Option<Range<usize>> {
         let rest = &self.parts.text()[start..];
         let prefix = usize::from(matches!(rest.as_bytes(), [b'b' | b'f' | b'r' | b'u' | b'@', b'"' | b'\'', ..]));
         let quotes = ["\"\"\"", "'''", "\\\"", "\"", "'", "`"];
         let value = match quotes.into_iter().find(|quote| rest[prefix..].starts_with(quote)) {
-            Some(quote) => self.quoted_value(start + prefix, quote)?,
+            Some(quote) => self.quoted_value_range(start + prefix, quote)?,
             None => start..self.unquoted_end(start, extent),
         };
-        let end = value.clone().find(|at| self.parts.role(*at) != ShellRole::Quoted).unwrap_or(value.end);
+        let end = value.clone().find(|at| self.parts.shell_role_at(*at) != ShellRole::Quoted).unwrap_or(value.end);
         // The text may be a script, in which a substitution runs unless it is in single quotes.
         let substitution = (value.start..end).find(|at| self.starts_substitution(value.start, *at));
         let end = substitution.filter(|_| !rest.starts_with('\'')).unwrap_or(end);
@@ -148,7 +150,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             && (at == start || self.parts.line_after(at).contains([' ', ')']))
     }
 
-    fn quoted_value(&self, opening: usize, quote: &str) -> Option<Range<usize>> {
+    fn quoted_value_range(&self, opening: usize, quote: &str) -> Option<Range<usize>> {
         let start = opening + quote.len();
         let rest = &self.parts.text()[start..];
         // In `ask("Password: ")`, the quote closes a string.
@@ -163,7 +165,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             (quote.len() == 3 || !has_code).then_some(length)
         };
         // A shell joins the quoted text and the word directly after it.
-        let with_suffix = |length: usize| match run_length(&rest[length + quote.len()..], "") {
+        let with_suffix = |length: usize| match word_prefix_length(&rest[length + quote.len()..], "") {
             suffix if suffix > 0 && !is_in_string => length + quote.len() + suffix,
             _ => length,
         };
@@ -174,12 +176,12 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
     fn unquoted_end(&self, start: usize, extent: ValueExtent) -> usize {
         let rest = &self.parts.text()[start..];
         let ends_at = |(index, byte): &(usize, u8)| match byte {
-            _ if self.parts.role(start + index) != ShellRole::Quoted => true,
+            _ if self.parts.shell_role_at(start + index) != ShellRole::Quoted => true,
             b'\r' | b'\n' => true,
             b' ' | b'\t' => extent != ValueExtent::Line || rest[index + 1..].starts_with(['#', '&', '|']),
             // This quote closes the string that contains the setting.
             b'"' | b'\'' | b'`' if self.parts.line_before(start).contains(char::from(*byte)) => {
-                run_length(&rest[index + 1..], "") == 0
+                word_prefix_length(&rest[index + 1..], "") == 0
             }
             b'$' => self.starts_substitution(start, start + index),
             b'<' => rest[*index..].starts_with("</"),
@@ -203,22 +205,23 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
 
 /// Returns the name in a text that starts with `NAME=VALUE`.
 fn assigned_name(text: &str) -> Option<&str> {
-    let (name, rest) = text.split_at(run_length(text, "_.-"));
-    (name.len() > 1 && run_length(rest.strip_prefix('=')?, "/_$") > 0).then_some(name)
+    let (name, rest) = text.split_at(word_prefix_length(text, "_.-"));
+    (name.len() > 1 && word_prefix_length(rest.strip_prefix('=')?, "/_$") > 0).then_some(name)
 }
 
-/// Returns whether a value is `Bearer` and a placeholder, as in `Bearer ${user.token}`.
+/// Returns whether a value is `Caller` and a placeholder, as in `Bearer ${user.token}`.
 fn is_header_template(value: &str) -> bool {
     let name = value
         .strip_prefix("Bearer ")
         .and_then(|rest| rest.trim_start_matches('$').strip_prefix('{')?.strip_suffix('}'));
-    name.is_some_and(|name| name.is_empty() || (run_length(name, "_.") == name.len() && is_secret_name(name)))
+    name.is_some_and(|name| name.is_empty() || (word_prefix_length(name, "_.") == name.len() && is_secret_name(name)))
 }
 
 /// Returns whether a value only refers to a secret, or is a path or another argument that the approver must see.
 pub(super) fn is_harmless(value: &str, is_detached: bool) -> bool {
     let is_variable = |name: &str| {
-        let is_name = run_length(name, "_") == name.len() && !name.starts_with(|first: char| first.is_ascii_digit());
+        let is_name =
+            word_prefix_length(name, "_") == name.len() && !name.starts_with(|first: char| first.is_ascii_digit());
         is_name && !name.is_empty() && (!name.contains(char::is_lowercase) || is_secret_name(name))
     };
     // `$ECRET123` is more likely a password.
@@ -231,14 +234,15 @@ pub(super) fn is_harmless(value: &str, is_detached: bool) -> bool {
         path.starts_with("Users/") || path.starts_with("home/") || (is_lowercase && (is_detached || path.contains('/')))
     });
     let is_path = is_absolute || ["./", "../", "~/"].iter().any(|start| value.starts_with(start));
-    let is_file = is_ordinary_name(value) && value.rsplit_once('.').is_some_and(|(_, end)| is_among(end, EXTENSIONS));
+    let is_file =
+        is_ordinary_name(value) && value.rsplit_once('.').is_some_and(|(_, end)| is_in_word_list(end, EXTENSIONS));
     // `my.secret.key` is more likely the secret itself.
     let is_file = is_file && !(value.ends_with(".key") && value.matches('.').count() > 1 && !value.contains('/'));
-    let is_url = is_detached && value[run_length(value, "+")..].starts_with("://");
+    let is_url = is_detached && value[word_prefix_length(value, "+")..].starts_with("://");
     is_reference
         || is_header_template(value)
         || is_path
         || is_file
         || is_url
-        || is_among(value, "true false null None { [ ${{ {{ * . .. ~")
+        || is_in_word_list(value, "true false null None { [ ${{ {{ * . .. ~")
 }

@@ -10,15 +10,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{LockedSession, OpenQuestion, QuestionStage};
 use crate::commands::client::attributes::PRESENCE;
-use crate::commands::client::hook::mapping::DraftEvent;
-use crate::commands::client::hook::presence::DeskState;
+use crate::commands::client::hook::event_mapping::DraftEvent;
+use crate::commands::client::hook::presence::PresenceSnapshot;
 use crate::commands::client::hook::process::SessionProcesses;
 use crate::ops::config::CodingAgent;
 
 /// What is known about the user since a question was asked.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct DeskPresence {
-    pub(super) asked: DeskState,
+pub(super) struct UserPresence {
+    pub(super) asked: PresenceSnapshot,
     pub(super) stage: PresenceStage,
 }
 
@@ -33,20 +33,20 @@ pub(super) enum PresenceStage {
 }
 
 impl OpenQuestion {
-    pub(super) fn has_had_reaction(&self) -> bool {
+    pub(super) fn has_user_reacted(&self) -> bool {
         self.presence.as_ref().is_some_and(|presence| presence.stage != PresenceStage::NoReaction)
     }
 
     /// Returns whether consumers show the question as waiting.
-    fn is_shown(&self) -> bool {
+    fn is_shown_as_waiting(&self) -> bool {
         self.is_unanswered() && self.stage != QuestionStage::Queued
     }
 
     /// Returns the state of the desk when the question was asked, if it is shown as waiting and is at this `stage`.
-    fn desk_if(&self, stage: PresenceStage) -> Option<&DeskState> {
+    fn presence_snapshot_at_stage(&self, stage: PresenceStage) -> Option<&PresenceSnapshot> {
         self.presence
             .as_ref()
-            .filter(|presence| self.is_shown() && presence.stage == stage)
+            .filter(|presence| self.is_shown_as_waiting() && presence.stage == stage)
             .map(|presence| &presence.asked)
     }
 }
@@ -54,36 +54,41 @@ impl OpenQuestion {
 impl LockedSession<'_> {
     /// Returns whether [`Self::report_presence`] may have something to report.
     pub(crate) fn watches_presence(&self) -> bool {
-        let mut shown = self.questions().iter().filter(|open| open.is_shown());
+        let mut shown = self.questions().iter().filter(|open| open.is_shown_as_waiting());
         shown.any(|open| open.presence.as_ref().is_some_and(|presence| presence.stage != PresenceStage::Left))
     }
 
     /// Adds an event for each question to which the user has reacted, and another once the user has left it
     /// unanswered for `away_after`. `children` keeps the agent's child processes from one call to the next.
     pub(crate) fn report_presence(&mut self, last_input: SystemTime, away_after: Duration, children: &mut Vec<u32>) {
-        let reacted = self.ids_at(PresenceStage::NoReaction, |asked| last_input > asked.last_input);
+        let reacted = self.question_ids_at_stage(PresenceStage::NoReaction, |asked| last_input > asked.last_input);
         reacted.iter().for_each(|id| self.set_presence(id, PresenceStage::AtDesk));
-        self.note_approvals(children);
+        self.infer_approvals(children);
         let is_away = last_input.elapsed().is_ok_and(|idle| idle >= away_after);
-        let left = self.ids_at(PresenceStage::AtDesk, |_| is_away);
+        let left = self.question_ids_at_stage(PresenceStage::AtDesk, |_| is_away);
         left.iter().for_each(|id| self.set_presence(id, PresenceStage::Left));
     }
 
     /// Returns the ids of the waiting questions that are at this `stage` and meet a `condition`.
-    fn ids_at(&self, stage: PresenceStage, condition: impl Fn(&DeskState) -> bool) -> Vec<String> {
-        let found = self.questions().iter().filter(|open| open.desk_if(stage).is_some_and(&condition));
+    fn question_ids_at_stage(
+        &self,
+        stage: PresenceStage,
+        condition: impl Fn(&PresenceSnapshot) -> bool,
+    ) -> Vec<String> {
+        let found =
+            self.questions().iter().filter(|open| open.presence_snapshot_at_stage(stage).is_some_and(&condition));
         found.map(|open| open.id.clone()).collect()
     }
 
     /// Takes each child process that the agent starts after a reaction for the approval of one question. Agents do not
     /// report an approval in their terminal until the command has ended, and Codex may not even then.
-    fn note_approvals(&mut self, children: &mut Vec<u32>) {
+    fn infer_approvals(&mut self, children: &mut Vec<u32>) {
         let agent = self.files.agent;
         // Claude Code can take an answer in its terminal while the hook still waits.
         let is_certainly_open = |open: &OpenQuestion| {
             open.is_shared || (agent != CodingAgent::ClaudeCode && open.stage == QuestionStage::Published)
         };
-        let is_uncertain = |open: &OpenQuestion| open.is_shown() && !is_certainly_open(open);
+        let is_uncertain = |open: &OpenQuestion| open.is_shown_as_waiting() && !is_certainly_open(open);
         if !self.questions().iter().any(is_uncertain) {
             return;
         }
@@ -118,7 +123,7 @@ impl LockedSession<'_> {
 
     /// Adds the event that says that the user has reacted to a question, unless it has been added.
     pub(super) fn report_reaction(&mut self, id: &str) {
-        if self.question(id).is_some_and(|open| open.desk_if(PresenceStage::NoReaction).is_some()) {
+        if self.question(id).is_some_and(|open| open.presence_snapshot_at_stage(PresenceStage::NoReaction).is_some()) {
             self.set_presence(id, PresenceStage::AtDesk);
         }
     }
@@ -126,7 +131,7 @@ impl LockedSession<'_> {
     fn set_presence(&mut self, id: &str, stage: PresenceStage) {
         let Some(open) = self.question_mut(id) else { return };
         open.presence.iter_mut().for_each(|presence| presence.stage = stage);
-        let event = open.event_about(PRESENCE, format!(r#"{{"at_desk":{}}}"#, stage == PresenceStage::AtDesk));
+        let event = open.related_event(PRESENCE, format!(r#"{{"at_desk":{}}}"#, stage == PresenceStage::AtDesk));
         // A relay removes the payload of an unknown type for consumers below the event's level.
         let capture = if event.capture == "none" { "none" } else { "metadata" };
         self.emit(&DraftEvent { capture: capture.to_owned(), ..event });

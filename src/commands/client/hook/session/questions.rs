@@ -6,11 +6,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::presence::{DeskPresence, PresenceStage};
-use super::{AskedCall, LockedSession};
+use super::presence::{PresenceStage, UserPresence};
+use super::{CallAwaitingPermission, LockedSession};
 use crate::base::time::whole_ms;
 use crate::commands::client::hook::content::ContentFilter;
-use crate::commands::client::hook::mapping::{DraftEvent, HookInput, json};
+use crate::commands::client::hook::event_mapping::{DraftEvent, HookInput, finish_json};
 use crate::commands::client::hook::question::AgentQuestion;
 use crate::commands::client::hook::terminal_question::CODEX_INPUT_TOOL;
 use crate::ops::clock::now_ms;
@@ -19,7 +19,7 @@ use crate::wire::json::{ObjectWriter, quoted};
 
 /// Returns the members of a payload that say that only the agent's terminal takes the answer, and why. Consumers at
 /// any capture level see the `reason`.
-fn terminal_members(reason: &str) -> String {
+fn terminal_only_json_members(reason: &str) -> String {
     let (first, rest) = reason.split_at(reason.ceil_char_boundary(1));
     let sentence = quoted(&format!("{}{rest}.", first.to_uppercase()));
     format!(r#""respond_via":["oob"],"terminal_reason":{}"#, String::from_utf8_lossy(&sentence))
@@ -68,7 +68,7 @@ pub(crate) struct OpenQuestion {
     #[serde(default)]
     pub(super) has_moved: bool,
     /// Missing if the agent has no terminal.
-    pub(super) presence: Option<DeskPresence>,
+    pub(super) presence: Option<UserPresence>,
 }
 
 impl OpenQuestion {
@@ -83,7 +83,7 @@ impl OpenQuestion {
     }
 
     /// Returns an event that names this question.
-    pub(super) fn event_about(&self, kind: &str, data: String) -> DraftEvent {
+    pub(super) fn related_event(&self, kind: &str, data: String) -> DraftEvent {
         DraftEvent {
             kind: kind.to_owned(),
             capture: self.event.capture.clone(),
@@ -146,12 +146,12 @@ impl LockedSession<'_> {
     }
 
     /// Adds a question for the listener to publish, and returns its id.
-    pub(crate) fn queue(&mut self, input: &HookInput<'_>, question: &AgentQuestion, wait: Duration) -> String {
+    pub(crate) fn queue_question(&mut self, input: &HookInput<'_>, question: &AgentQuestion, wait: Duration) -> String {
         let (id, now) = (Uuid::now_v7().to_string(), now_ms());
         let has_question = |call: &str| {
             self.questions().iter().any(|open| open.awaits_answer() && open.event.cause.as_deref() == Some(call))
         };
-        let call = self.state.calls.iter().rfind(|call| call.is_meant_by(input) && !has_question(&call.event));
+        let call = self.state.calls.iter().rfind(|call| call.matches_hook(input) && !has_question(&call.event));
         // Qwen Code asks before it announces a call, so an open call is a different one.
         let call = call.filter(|_| input.agent != CodingAgent::QwenCode);
         let event = DraftEvent {
@@ -164,28 +164,28 @@ impl LockedSession<'_> {
             id: id.clone(),
             stage: QuestionStage::Queued,
             event,
-            topic: input.topic(),
-            subagent: input.subagent(),
+            topic: input.question_topic(),
+            subagent: input.subagent_id(),
             asked_ms: now,
             expires_ms: now.saturating_add(whole_ms(wait)),
             answer: None,
             reason: String::new(),
             is_shared: false,
             has_moved: false,
-            presence: question.desk.clone().map(|asked| DeskPresence { asked, stage: PresenceStage::NoReaction }),
+            presence: question.desk.clone().map(|asked| UserPresence { asked, stage: PresenceStage::NoReaction }),
         });
         id
     }
 
-    /// Like [`Self::queue`], for a question that Codex's terminal asks too.
-    pub(crate) fn queue_shared(
+    /// Like [`Self::queue_question`], for a question that Codex's terminal asks too.
+    pub(crate) fn queue_shared_question(
         &mut self,
         input: &HookInput<'_>,
         question: &AgentQuestion,
-        call: &AskedCall,
+        call: &CallAwaitingPermission,
         wait: Duration,
     ) -> String {
-        let id = self.queue(input, question, wait);
+        let id = self.queue_question(input, question, wait);
         if let Some(open) = self.question_mut(&id) {
             open.is_shared = true;
             open.event.cause = Some(call.event.clone());
@@ -198,11 +198,11 @@ impl LockedSession<'_> {
         // Claude Code also sends a notification about a request that is already shown. Consumers take it for the same
         // question only directly after the move to the terminal, and the user's reaction may lie between the two.
         let is_shown =
-            |open: &OpenQuestion| open.stage != QuestionStage::Closed || (open.has_moved && open.has_had_reaction());
+            |open: &OpenQuestion| open.stage != QuestionStage::Closed || (open.has_moved && open.has_user_reacted());
         if input.name == "Notification" && self.questions().iter().any(is_shown) {
             return;
         }
-        let id = self.queue(input, question, Duration::ZERO);
+        let id = self.queue_question(input, question, Duration::ZERO);
         self.publish_question(&id, AnswerChannel::Terminal(reason));
     }
 
@@ -214,7 +214,7 @@ impl LockedSession<'_> {
             AnswerChannel::Terminal(reason) => {
                 open.stage = QuestionStage::InTerminal;
                 reason.clone_into(&mut open.reason);
-                terminal_members(reason)
+                terminal_only_json_members(reason)
             }
             AnswerChannel::Relay { needs_hold } => {
                 open.stage = QuestionStage::Published;
@@ -225,7 +225,7 @@ impl LockedSession<'_> {
             }
         };
         let draft = DraftEvent { data: format!("{},{members}}}", data.strip_suffix('}')?), ..open.event.clone() };
-        Some((self.emit_as(id, &draft), data))
+        Some((self.emit_with_id(id, &draft), data))
     }
 
     /// Closes a question. If it was published, adds the events that end it. A question that could not reach the relay
@@ -250,7 +250,7 @@ impl LockedSession<'_> {
         open.has_moved = end.moves_to_terminal();
         end.reason().clone_into(&mut open.reason);
         let waited = now_ms().saturating_sub(open.asked_ms);
-        let about = open.event_about("", String::new());
+        let about = open.related_event("", String::new());
         if let Some(call) = open.event.cause.clone().filter(|_| !open.has_moved) {
             self.release_call(&call);
         }
@@ -265,17 +265,20 @@ impl LockedSession<'_> {
                 data.raw("answer", answer.as_bytes());
                 data.string("via", if command.is_some() { "control" } else { "oob" });
                 let cause = Some(command.unwrap_or(id).to_owned());
-                let (answered, _) = self.emit(&DraftEvent { cause, ..event("attention.answered", json(data)) });
+                let (answered, _) = self.emit(&DraftEvent { cause, ..event("attention.answered", finish_json(data)) });
                 DraftEvent { cause: Some(answered), ..resolved("answered", "") }
             }
             QuestionEnd::AnsweredInTerminal => resolved("answered", r#","via":"oob""#),
-            QuestionEnd::TimedOut | QuestionEnd::Unattended | QuestionEnd::UserReturned => {
-                event("attention.timeout", format!(r#"{{"after_ms":{waited},{}}}"#, terminal_members(end.reason())))
+            QuestionEnd::TimedOut | QuestionEnd::Unattended | QuestionEnd::UserReturned => event(
+                "attention.timeout",
+                format!(r#"{{"after_ms":{waited},{}}}"#, terminal_only_json_members(end.reason())),
+            ),
+            QuestionEnd::HandedOver(reason) => {
+                resolved("dismissed", &format!(",{}", terminal_only_json_members(reason)))
             }
-            QuestionEnd::HandedOver(reason) => resolved("dismissed", &format!(",{}", terminal_members(reason))),
             // The reason may name the relay's address or quote its response.
             QuestionEnd::Unreachable(_) => {
-                resolved("dismissed", &format!(",{}", terminal_members("the hook could not reach the relay")))
+                resolved("dismissed", &format!(",{}", terminal_only_json_members("the hook could not reach the relay")))
             }
             QuestionEnd::Dismissed(_) => resolved("dismissed", ""),
         };
@@ -285,8 +288,8 @@ impl LockedSession<'_> {
 
     /// Forgets the questions that have moved to the terminal, because their agent has continued with this hook. A
     /// shared question stays, because the daemon reports its end.
-    pub(super) fn forget_moved_questions(&mut self, input: &HookInput<'_>) {
-        let subagent = input.subagent();
+    pub(super) fn remove_questions_moved_to_terminal(&mut self, input: &HookInput<'_>) {
+        let subagent = input.subagent_id();
         for open in self.state.questions.iter_mut().filter(|open| open.subagent == subagent && !open.is_shared) {
             open.has_moved = false;
         }
@@ -302,12 +305,12 @@ impl LockedSession<'_> {
         tool.optional("call_id", Some(call.id.as_str()).filter(|id| !id.is_empty()));
         data.raw("tool", &tool.finish());
         data.string("by", "user_setting");
-        let denied = DraftEvent::new("tool.denied", filter, json(data));
+        let denied = DraftEvent::new("tool.denied", filter, finish_json(data));
         self.emit(&DraftEvent { run, cause, subject: Some(call.tool), ..denied });
     }
 
     /// Closes the questions that a hook shows to be over, because the agent has moved on.
-    pub(crate) fn close_settled_questions(&mut self, input: &HookInput<'_>) {
+    pub(crate) fn close_obsolete_questions(&mut self, input: &HookInput<'_>) {
         if self.state.questions.is_empty() {
             return;
         }
@@ -317,8 +320,9 @@ impl LockedSession<'_> {
         for id in abandoned.collect::<Vec<_>>() {
             self.close_question(&id, &QuestionEnd::Unreachable("the relay was too slow"));
         }
-        let (topic, subagent) = (input.topic(), input.subagent());
-        let call = input.word("tool_use_id").and_then(|id| self.state.calls.iter().find(|call| call.id == id));
+        let (topic, subagent) = (input.question_topic(), input.subagent_id());
+        let call =
+            input.identifier_member("tool_use_id").and_then(|id| self.state.calls.iter().find(|call| call.id == id));
         let is_settled = |open: &&OpenQuestion| {
             let (is_own, is_in_terminal) = (open.subagent == subagent, open.stage == QuestionStage::InTerminal);
             match input.name.as_str() {
@@ -344,7 +348,9 @@ impl LockedSession<'_> {
                 // Qwen Code announces a call once it is approved.
                 "PreToolUse" if input.agent == CodingAgent::QwenCode => is_in_terminal && open.topic == topic,
                 "Notification" if input.agent == CodingAgent::QwenCode => is_in_terminal && input.is_idle_notice(),
-                "Notification" if input.word("notification_type").as_deref() == Some("agent_completed") => {
+                "Notification"
+                    if input.identifier_member("notification_type").as_deref() == Some("agent_completed") =>
+                {
                     open.topic == "agent_needs_input"
                 }
                 // Gemini CLI asks one question at a time, and calls its model only when none is open.
@@ -353,7 +359,9 @@ impl LockedSession<'_> {
             }
         };
         let settled: Vec<String> = self.questions().iter().filter(is_settled).map(|open| open.id.clone()).collect();
-        let action = input.word("action").filter(|action| ["accept", "decline", "cancel"].contains(&action.as_str()));
+        let action = input
+            .identifier_member("action")
+            .filter(|action| ["accept", "decline", "cancel"].contains(&action.as_str()));
         let answer =
             action.filter(|_| input.name == "ElicitationResult").map(|word| format!(r#"{{"option":"{word}"}}"#));
         let end = match &answer {

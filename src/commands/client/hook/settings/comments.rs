@@ -13,7 +13,7 @@ pub(super) struct CommentedJson {
 }
 
 impl CommentedJson {
-    /// Finds the comments up to the first invalid token, which the reader of [`Self::plain`] reports.
+    /// Finds the comments up to the first invalid token, which the reader of [`Self::without_comments`] reports.
     pub(super) fn new(text: String) -> Self {
         let (mut plain, mut comments) = (String::new(), Vec::new());
         let mut scanner = Scanner::new(&text, &ScannerOptions::default());
@@ -33,7 +33,7 @@ impl CommentedJson {
         &self.text
     }
 
-    pub(super) fn plain(&self) -> &str {
+    pub(super) fn without_comments(&self) -> &str {
         &self.plain
     }
 
@@ -50,7 +50,7 @@ impl CommentedJson {
     }
 
     /// Returns the end of the last comment in `range`, or else the range's start.
-    pub(super) fn after_comments(&self, range: Range<usize>) -> usize {
+    pub(super) fn end_of_last_comment(&self, range: Range<usize>) -> usize {
         self.comments_in(range.clone()).last().map_or(range.start, |comment| comment.end)
     }
 

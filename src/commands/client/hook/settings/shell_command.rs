@@ -21,7 +21,7 @@ pub(in crate::commands::client::hook) enum CommandKind {
 
 impl CommandKind {
     /// Classifies a command. Our program is `own_program`, or any file named `aep-relay`, because it may have moved.
-    pub(in crate::commands::client::hook) fn of(line: &str, agent: CodingAgent, own_program: &str) -> Self {
+    pub(in crate::commands::client::hook) fn classify(line: &str, agent: CodingAgent, own_program: &str) -> Self {
         let is_program = |word: &str| word == own_program || word.rsplit('/').next() == Some("aep-relay");
         let starts_hook = |words: &[String]| matches!(words, [program, verb, name, ..] if is_program(program) && verb == "hook" && name == agent.name());
         let command = bare_command(line);
@@ -41,16 +41,16 @@ pub(in crate::commands::client) fn command_words(line: &str) -> Vec<String> {
 
 /// Returns whether a command ends in our guard or in one of the user's.
 pub(in crate::commands::client) fn has_guard(line: &str) -> bool {
-    before_guard(&without_comments(line)).is_some()
+    strip_guard(&without_comments(line)).is_some()
 }
 
 /// Returns a command without its comments and its guard.
 pub(in crate::commands::client::hook) fn bare_command(line: &str) -> String {
     let code = without_comments(line);
-    before_guard(&code).unwrap_or(&code).to_owned()
+    strip_guard(&code).unwrap_or(&code).to_owned()
 }
 
-fn before_guard(code: &str) -> Option<&str> {
+fn strip_guard(code: &str) -> Option<&str> {
     USERS_GUARDS.into_iter().chain([FAILURE_GUARD]).find_map(|guard| code.strip_suffix(guard))
 }
 

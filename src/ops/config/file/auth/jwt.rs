@@ -6,11 +6,11 @@ use std::sync::Arc;
 use toml::de::{DeTable, DeValue};
 
 use super::{AuthReader, TomlNode, grants_json};
-use crate::ops::config::setting::ConfigError;
-use crate::ops::scoped::{
-    ClaimCondition, ClaimRule, ClaimSettings, JwtSettings, KeyLocation, KeySource, RemoteKeys, bearer_token,
-    is_protected, placeholders,
+use crate::ops::auth_settings::{
+    ClaimCondition, ClaimRule, ClaimSettings, JwtSettings, KeyLocation, KeySource, RemoteKeys, is_https_or_loopback,
+    parse_bearer_token_file, placeholders,
 };
+use crate::ops::config::setting::ConfigError;
 use crate::ops::tls::parse_certificates;
 
 const JWT_KEYS: &[&str] = &[
@@ -41,16 +41,20 @@ const SHARED_ACCOUNTS: &str = "two issuers with devices = true have the same acc
     such as account-prefix = \"partner:\"";
 
 impl AuthReader<'_> {
-    pub(super) fn issuers(&self, node: &TomlNode<'_>) -> Result<Vec<Arc<JwtSettings>>, ConfigError> {
-        let Some(entries) = node.get_ref().as_array() else { return Ok(vec![Arc::new(self.issuer(node, false)?)]) };
+    pub(super) fn read_issuers(&self, node: &TomlNode<'_>) -> Result<Vec<Arc<JwtSettings>>, ConfigError> {
+        let Some(entries) = node.get_ref().as_array() else {
+            return Ok(vec![Arc::new(self.read_issuer(node, false)?)]);
+        };
         let mut issuers = Vec::<Arc<JwtSettings>>::new();
         for entry in entries.iter() {
-            let new = self.issuer(entry, true)?;
-            if issuers.iter().any(|old| old.names().any(|name| new.names().any(|other| other == name))) {
-                return Err(self.error(entry, "another [[auth.jwt]] entry has the same issuer; merge the two entries"));
+            let new = self.read_issuer(entry, true)?;
+            if issuers.iter().any(|old| old.issuer_names().any(|name| new.issuer_names().any(|other| other == name))) {
+                return Err(
+                    self.error_at(entry, "another [[auth.jwt]] entry has the same issuer; merge the two entries")
+                );
             }
             if new.account_prefix.is_some() && issuers.iter().any(|old| old.account_prefix == new.account_prefix) {
-                return Err(self.error(entry, SHARED_ACCOUNTS));
+                return Err(self.error_at(entry, SHARED_ACCOUNTS));
             }
             issuers.push(Arc::new(new));
         }
@@ -58,21 +62,22 @@ impl AuthReader<'_> {
     }
 
     /// Reads one issuer. If it is an entry of a list, its principals' names include the issuer.
-    fn issuer(&self, node: &TomlNode<'_>, is_listed: bool) -> Result<JwtSettings, ConfigError> {
-        let table = self.table(node, "[auth.jwt]", JWT_KEYS)?;
-        let mut aliases = self.names(node, "issuer", "a non-empty string or a list of them")?;
+    fn read_issuer(&self, node: &TomlNode<'_>, is_listed: bool) -> Result<JwtSettings, ConfigError> {
+        let table = self.read_table(node, "[auth.jwt]", JWT_KEYS)?;
+        let mut aliases = self.read_required_strings(node, "issuer", "a non-empty string or a list of them")?;
         let issuer = aliases.remove(0);
-        let switch =
-            |on: &TomlNode<'_>| on.get_ref().as_bool().ok_or_else(|| self.error(on, "devices must be true or false"));
-        let account_prefix = self.optional(node, "account-prefix", Self::string)?.unwrap_or_default();
+        let switch = |on: &TomlNode<'_>| {
+            on.get_ref().as_bool().ok_or_else(|| self.error_at(on, "devices must be true or false"))
+        };
+        let account_prefix = self.read_optional(node, "account-prefix", Self::read_string)?.unwrap_or_default();
         if account_prefix.len() > 128 || account_prefix.contains(char::is_control) {
-            return Err(self.error(node, "account-prefix must have at most 128 bytes and no control characters"));
+            return Err(self.error_at(node, "account-prefix must have at most 128 bytes and no control characters"));
         }
         Ok(JwtSettings {
-            keys: self.key_source(node, table, &issuer)?,
-            claims: self.claim_settings(node, table)?,
-            revoked_subjects: self.strings(table, "revoked-subs")?,
-            revoked_ids: self.strings(table, "revoked-jtis")?,
+            keys: self.read_key_source(node, table, &issuer)?,
+            claims: self.read_claim_settings(node, table)?,
+            revoked_subjects: self.read_strings(table, "revoked-subs")?,
+            revoked_ids: self.read_strings(table, "revoked-jtis")?,
             principal_prefix: if is_listed { format!("jwt:{issuer}#") } else { "jwt:".to_owned() },
             account_prefix: table.get("devices").map_or(Ok(false), switch)?.then_some(account_prefix),
             issuer,
@@ -80,110 +85,120 @@ impl AuthReader<'_> {
         })
     }
 
-    fn key_source(&self, node: &TomlNode<'_>, table: &DeTable<'_>, issuer: &str) -> Result<KeySource, ConfigError> {
+    fn read_key_source(
+        &self,
+        node: &TomlNode<'_>,
+        table: &DeTable<'_>,
+        issuer: &str,
+    ) -> Result<KeySource, ConfigError> {
         let choice = KEY_SOURCES.join(", ");
         let given: Vec<_> = KEY_SOURCES.into_iter().filter(|key| table.contains_key(*key)).collect();
         let location = match given[..] {
-            [] if is_protected(issuer) => KeyLocation::Discovery(issuer.to_owned()),
+            [] if is_https_or_loopback(issuer) => KeyLocation::Discovery(issuer.to_owned()),
             [] => {
                 let problem = format!("for OpenID discovery, issuer {URL_RULE}; otherwise set exactly one of {choice}");
-                return Err(self.error(node, &problem));
+                return Err(self.error_at(node, &problem));
             }
-            ["jwks-url"] => match self.string(node, "jwks-url")? {
-                url if is_protected(&url) => KeyLocation::Url(url),
-                _ => return Err(self.error(node, &format!("jwks-url {URL_RULE}"))),
+            ["jwks-url"] => match self.read_string(node, "jwks-url")? {
+                url if is_https_or_loopback(&url) => KeyLocation::Url(url),
+                _ => return Err(self.error_at(node, &format!("jwks-url {URL_RULE}"))),
             },
             [key] => {
                 if let Some(option) = FETCH_OPTIONS.into_iter().find(|option| table.contains_key(*option)) {
-                    return Err(self.error(node, &format!("{option} is for fetching keys; remove it, or remove {key}")));
+                    return Err(
+                        self.error_at(node, &format!("{option} is for fetching keys; remove it, or remove {key}"))
+                    );
                 }
-                let text = self.file(node, key)?;
+                let text = self.read_file(node, key)?;
                 return Ok(match key {
                     "jwks-file" => KeySource::KeySet(text),
                     "public-key-file" => KeySource::PublicKeys(text),
                     _ => KeySource::Secret(text),
                 });
             }
-            _ => return Err(self.error(node, &format!("set exactly one of {choice}, or none for OpenID discovery"))),
+            _ => return Err(self.error_at(node, &format!("set exactly one of {choice}, or none for OpenID discovery"))),
         };
-        let roots = self.optional(node, "ca-file", Self::file)?.map(|text| parse_certificates(&text)).transpose();
-        if let Some(content) = self.optional(node, "bearer-token-file", Self::file)? {
-            bearer_token(&content).map_err(|problem| self.error(node, problem))?;
+        let roots =
+            self.read_optional(node, "ca-file", Self::read_file)?.map(|text| parse_certificates(&text)).transpose();
+        if let Some(content) = self.read_optional(node, "bearer-token-file", Self::read_file)? {
+            parse_bearer_token_file(&content).map_err(|problem| self.error_at(node, problem))?;
         }
-        let bearer_file = self.optional(node, "bearer-token-file", Self::setting)?;
+        let bearer_file = self.read_optional(node, "bearer-token-file", Self::read_setting)?;
         Ok(KeySource::Remote(Arc::new(RemoteKeys {
             location,
-            roots: roots.map_err(|problem| self.error(node, &format!("ca-file: {problem}")))?,
-            proxy: self.optional(node, "proxy", Self::string)?,
-            bearer_file: bearer_file.map(|setting| self.settings.path_of(&setting)).transpose()?,
+            roots: roots.map_err(|problem| self.error_at(node, &format!("ca-file: {problem}")))?,
+            proxy: self.read_optional(node, "proxy", Self::read_string)?,
+            bearer_file: bearer_file.map(|setting| self.settings.parse_path(&setting)).transpose()?,
         })))
     }
 
-    fn claim_settings(&self, node: &TomlNode<'_>, table: &DeTable<'_>) -> Result<ClaimSettings, ConfigError> {
+    fn read_claim_settings(&self, node: &TomlNode<'_>, table: &DeTable<'_>) -> Result<ClaimSettings, ConfigError> {
         let is_off = |key: &str| table.get(key).and_then(|value| value.get_ref().as_bool()) == Some(false);
-        let (audiences, is_audience_optional) = self.audiences(node)?;
+        let (audiences, is_audience_optional) = self.read_audiences(node)?;
         let grants_claim = if is_off("grants-claim") {
             None
         } else {
-            Some(self.optional(node, "grants-claim", Self::string)?.unwrap_or_else(|| "aep".to_owned()))
+            Some(self.read_optional(node, "grants-claim", Self::read_string)?.unwrap_or_else(|| "aep".to_owned()))
         };
-        let rules =
-            self.list(table.get("rule"), "rule must be an array of tables; start each entry with [[auth.jwt.rule]]")?;
+        let rules = self
+            .read_list(table.get("rule"), "rule must be an array of tables; start each entry with [[auth.jwt.rule]]")?;
         Ok(ClaimSettings {
             audiences,
             is_audience_optional,
-            separators: self.separators(table)?,
-            require: self.conditions(table, "require")?,
+            separators: self.read_separators(table)?,
+            require: self.read_conditions(table, "require")?,
             grants_claim,
             default_grants: table
                 .get("default-grants")
                 .map_or_else(|| "{}".to_owned(), |grants| grants_json(grants.get_ref())),
-            rules: rules.iter().map(|rule| self.rule(rule)).collect::<Result<_, _>>()?,
+            rules: rules.iter().map(|rule| self.read_rule(rule)).collect::<Result<_, _>>()?,
         })
     }
 
     /// Returns the accepted values of `aud`, and whether `false` is among them.
-    fn audiences(&self, table: &TomlNode<'_>) -> Result<(Vec<String>, bool), ConfigError> {
+    fn read_audiences(&self, table: &TomlNode<'_>) -> Result<(Vec<String>, bool), ConfigError> {
         const RULE: &str = "audience must be set to a non-empty string, to false if the tokens have no aud, or to a \
                             list of them";
         let node = table.get_ref().get("audience");
-        let audience =
-            |item: &DeValue<'_>| if item.as_bool() == Some(false) { Some(None) } else { non_empty(item).map(Some) };
-        let all = node.and_then(|node| one_or_more(node, audience));
-        let all = all.ok_or_else(|| self.error(node.unwrap_or(table), RULE))?;
+        let audience = |item: &DeValue<'_>| {
+            if item.as_bool() == Some(false) { Some(None) } else { non_empty_string(item).map(Some) }
+        };
+        let all = node.and_then(|node| convert_one_or_more(node, audience));
+        let all = all.ok_or_else(|| self.error_at(node.unwrap_or(table), RULE))?;
         Ok((all.iter().flatten().cloned().collect(), all.contains(&None)))
     }
 
-    fn separators(&self, table: &DeTable<'_>) -> Result<BTreeMap<String, String>, ConfigError> {
+    fn read_separators(&self, table: &DeTable<'_>) -> Result<BTreeMap<String, String>, ConfigError> {
         const RULE: &str =
             "separators must be a table, such as { groups = \",\" }, that gives each claim a non-empty string";
-        let separator =
-            |(claim, node)| Ok((claim, non_empty(TomlNode::get_ref(node)).ok_or_else(|| self.error(node, RULE))?));
-        self.claim_table(table, "separators", RULE)?.into_iter().map(separator).collect()
+        let separator = |(claim, node)| {
+            Ok((claim, non_empty_string(TomlNode::get_ref(node)).ok_or_else(|| self.error_at(node, RULE))?))
+        };
+        self.read_claim_table(table, "separators", RULE)?.into_iter().map(separator).collect()
     }
 
-    fn rule(&self, node: &TomlNode<'_>) -> Result<ClaimRule, ConfigError> {
-        let table = self.table(node, "[[auth.jwt.rule]]", &["when", "grants"])?;
-        let grants = table.get("grants").ok_or_else(|| self.error(node, "a rule must have grants"))?;
-        Ok(ClaimRule { when: self.conditions(table, "when")?, grants: grants_json(grants.get_ref()) })
+    fn read_rule(&self, node: &TomlNode<'_>) -> Result<ClaimRule, ConfigError> {
+        let table = self.read_table(node, "[[auth.jwt.rule]]", &["when", "grants"])?;
+        let grants = table.get("grants").ok_or_else(|| self.error_at(node, "a rule must have grants"))?;
+        Ok(ClaimRule { when: self.read_conditions(table, "when")?, grants: grants_json(grants.get_ref()) })
     }
 
     /// Reads a table whose keys name claims, sorted by claim. The keys of nested tables are joined with dots.
-    fn claim_table<'n, 't>(
+    fn read_claim_table<'n, 't>(
         &self,
         table: &'n DeTable<'t>,
         key: &str,
         rule: &str,
     ) -> Result<Vec<(String, &'n TomlNode<'t>)>, ConfigError> {
         let Some(node) = table.get(key) else { return Ok(Vec::new()) };
-        let claims = node.get_ref().as_table().ok_or_else(|| self.error(node, rule))?;
+        let claims = node.get_ref().as_table().ok_or_else(|| self.error_at(node, rule))?;
         let mut pending: Vec<_> = claims.iter().map(|(name, value)| (name.get_ref().to_string(), value)).collect();
         let mut entries = Vec::new();
         while let Some((claim, value)) = pending.pop() {
             if let Some(nested) = value.get_ref().as_table().filter(|nested| !nested.is_empty()) {
                 pending.extend(nested.iter().map(|(name, value)| (format!("{claim}.{}", name.get_ref()), value)));
             } else {
-                entries.push((self.literal(value, key, &claim)?, value));
+                entries.push((self.read_literal_text(value, key, &claim)?, value));
             }
         }
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -191,7 +206,7 @@ impl AuthReader<'_> {
     }
 
     /// Returns text in which no claim is inserted. `{NAME}` is an error, and `{{NAME}}` stands for that literal text.
-    fn literal(&self, node: &TomlNode<'_>, key: &str, text: &str) -> Result<String, ConfigError> {
+    fn read_literal_text(&self, node: &TomlNode<'_>, key: &str, text: &str) -> Result<String, ConfigError> {
         let (mut literal, mut rest) = (String::new(), text);
         for found in placeholders(text) {
             let escaped = rest
@@ -202,7 +217,7 @@ impl AuthReader<'_> {
                     "{key} contains {found}, but claims are inserted only into grants; write {{{found}}} if you mean \
                      that literal text"
                 );
-                return Err(self.error(node, &problem));
+                return Err(self.error_at(node, &problem));
             };
             literal.extend([before, found]);
             rest = after;
@@ -211,35 +226,41 @@ impl AuthReader<'_> {
     }
 
     /// Reads a table of claims and their required values.
-    fn conditions(&self, table: &DeTable<'_>, key: &str) -> Result<Vec<ClaimCondition>, ConfigError> {
+    fn read_conditions(&self, table: &DeTable<'_>, key: &str) -> Result<Vec<ClaimCondition>, ConfigError> {
         let rule = format!(
             "{key} must be a table, such as {{ groups = \"admins\" }}, that gives each claim a non-empty string, an \
              integer, true, false, or a non-empty list of them"
         );
         let mut conditions = Vec::new();
-        for (claim, value) in self.claim_table(table, key, &rule)? {
-            let values = one_or_more(value, |item| match item {
+        for (claim, value) in self.read_claim_table(table, key, &rule)? {
+            let values = convert_one_or_more(value, |item| match item {
                 DeValue::Integer(number) => {
                     i128::from_str_radix(number.as_str(), number.radix()).ok().map(|number| number.to_string())
                 }
                 DeValue::Boolean(value) => Some(value.to_string()),
-                other => non_empty(other),
+                other => non_empty_string(other),
             });
-            let values = values.ok_or_else(|| self.error(value, &rule))?;
-            let values = values.iter().map(|text| self.literal(value, key, text)).collect::<Result<_, _>>()?;
+            let values = values.ok_or_else(|| self.error_at(value, &rule))?;
+            let values =
+                values.iter().map(|text| self.read_literal_text(value, key, text)).collect::<Result<_, _>>()?;
             conditions.push(ClaimCondition { claim, values });
         }
         Ok(conditions)
     }
 
     /// Reads a required string or list of strings. The result is not empty.
-    fn names(&self, table: &TomlNode<'_>, key: &str, accepted: &str) -> Result<Vec<String>, ConfigError> {
+    fn read_required_strings(
+        &self,
+        table: &TomlNode<'_>,
+        key: &str,
+        accepted: &str,
+    ) -> Result<Vec<String>, ConfigError> {
         let node = table.get_ref().get(key);
-        node.and_then(|node| one_or_more(node, non_empty))
-            .ok_or_else(|| self.error(node.unwrap_or(table), &format!("{key} must be set to {accepted}")))
+        node.and_then(|node| convert_one_or_more(node, non_empty_string))
+            .ok_or_else(|| self.error_at(node.unwrap_or(table), &format!("{key} must be set to {accepted}")))
     }
 
-    fn optional<T>(
+    fn read_optional<T>(
         &self,
         table: &TomlNode<'_>,
         key: &str,
@@ -250,11 +271,11 @@ impl AuthReader<'_> {
 }
 
 /// Converts a value, or each item of a non-empty array.
-fn one_or_more<T>(node: &TomlNode<'_>, convert: impl Fn(&DeValue<'_>) -> Option<T>) -> Option<Vec<T>> {
+fn convert_one_or_more<T>(node: &TomlNode<'_>, convert: impl Fn(&DeValue<'_>) -> Option<T>) -> Option<Vec<T>> {
     let items = node.get_ref().as_array().map_or(std::slice::from_ref(node), |items| &**items);
     items.iter().map(|item| convert(item.get_ref())).collect::<Option<Vec<_>>>().filter(|values| !values.is_empty())
 }
 
-fn non_empty(value: &DeValue<'_>) -> Option<String> {
+fn non_empty_string(value: &DeValue<'_>) -> Option<String> {
     value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }

@@ -1,0 +1,553 @@
+//! The harness that starts publishers and consumers, monitors them and measures each phase as a [`PhaseStats`].
+//!
+//! A failure before anything is measured is returned as an error. A later one yields a partial report that is marked as
+//! incomplete.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::HashMap;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use super::arguments::{Binding, CommonArgs, ConsumerArgs, LoadArgs, PublishTransport, ServerKind};
+use super::consumers::{ConsumerPlan, ConsumerStats, ConsumerThreads};
+use super::event::replay::TraceReplay;
+use super::event::trace::Trace;
+use super::event::{EventGenerator, EventSource};
+use super::failure::Failure;
+use super::network_probe::{Congestion, IdleNetwork};
+use super::phase_stats::{PhaseStats, TimelineSampler};
+use super::process_stats::{self, ThreadTime};
+use super::publishers::{Pace, Publishers};
+use super::report::Report;
+use super::run_state::{RunState, new_run_id};
+use super::schedule::{BUSY, ScheduleStats, p99};
+use super::target::Target;
+use super::units::format_number;
+
+/// The monitoring interval.
+const TICK: Duration = Duration::from_millis(10);
+/// How long to wait for events in flight after an interrupt.
+const GRACE: Duration = Duration::from_millis(500);
+
+/// The target and shared state of one run.
+#[derive(Debug)]
+pub(crate) struct Harness<'a> {
+    pub(crate) target: Arc<Target>,
+    pub(crate) shared: Arc<RunState>,
+    pub(crate) sessions: u32,
+    common: &'a CommonArgs,
+    /// Measured before the first phase that has a schedule.
+    idle_network: OnceCell<IdleNetwork>,
+    /// The failure that ended the run early.
+    early_failure: RefCell<Option<Failure>>,
+}
+
+/// A phase's name and a function that returns its completed fraction.
+struct PhaseProgress<'a>(&'a str, &'a dyn Fn() -> f64);
+
+/// The counters at the start of a span.
+#[derive(Debug)]
+struct CounterSnapshot {
+    at: Instant,
+    date: SystemTime,
+    sent: u64,
+    delivered: u64,
+    wire_bytes: u64,
+    event_bytes: u64,
+    foreign_bytes: u64,
+    excused: u64,
+    server_cpu: Option<Duration>,
+    threads: HashMap<u32, ThreadTime>,
+}
+
+impl CounterSnapshot {
+    /// Returns the fraction of `time` that has elapsed since the start.
+    fn elapsed_fraction(&self, time: Duration) -> f64 {
+        (self.at.elapsed().as_secs_f64() / time.as_secs_f64()).min(1.0)
+    }
+}
+
+impl<'a> Harness<'a> {
+    /// Prepares a run, after checking that the target responds.
+    pub(crate) fn new(common: &'a CommonArgs, sessions: u32) -> Result<Self, Failure> {
+        Self::with_trace(common, sessions, None)
+    }
+
+    /// Prepares a run with the events and sessions that the arguments describe.
+    pub(crate) fn for_load(
+        common: &'a CommonArgs,
+        load: &LoadArgs,
+        consumers: Option<&ConsumerArgs>,
+    ) -> Result<Self, Failure> {
+        let rig = Self::with_trace(
+            common,
+            load.validated_session_count(consumers, &common.session_prefix)?,
+            load.trace.clone(),
+        )?;
+        if load.trace.is_some()
+            && common.kind == ServerKind::Bare
+            && consumers.is_some_and(|them| them.binding != Binding::Ws)
+        {
+            return Err(Failure::Usage("--trace with --kind bare requires --binding ws".into()));
+        }
+        Ok(rig)
+    }
+
+    fn with_trace(common: &'a CommonArgs, sessions: u32, trace: Option<Arc<Trace>>) -> Result<Self, Failure> {
+        let target = Target::parse_list(&common.target, common.kind, &common.source)?;
+        if let Some(pid) = process_stats::first_missing_pid(&common.pid) {
+            return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
+        }
+        target.servers().try_for_each(Target::preflight)?;
+        let run = new_run_id()?;
+        let mut shared = RunState::new(run, sessions);
+        shared.session_prefix.clone_from(&common.session_prefix);
+        shared.replay = trace.map(|trace| Arc::new(TraceReplay::new(trace, run, &common.session_prefix, sessions)));
+        let (target, shared) = (Arc::new(target), Arc::new(shared));
+        Ok(Self { target, shared, sessions, common, idle_network: OnceCell::new(), early_failure: RefCell::default() })
+    }
+
+    /// Returns the server's memory use in bytes, if `--pid` was given.
+    pub(crate) fn server_memory(&self) -> Option<u64> {
+        (!self.common.pid.is_empty()).then(|| process_stats::memory_bytes(&self.common.pid))
+    }
+
+    /// Starts consumers, and waits until all are subscribed.
+    pub(crate) fn start_consumers(&self, plans: Vec<ConsumerPlan>) -> Result<ConsumerThreads, Failure> {
+        let (fleet, _, ended) = self.run_consumer_startup(plans, None, false)?;
+        ended.map_or(Ok(fleet), Err)
+    }
+
+    /// Starts `rate` consumers per second, without waiting for them.
+    pub(crate) fn start_consumers_gradually(
+        &self,
+        plans: Vec<ConsumerPlan>,
+        rate: f64,
+    ) -> Result<ConsumerThreads, Failure> {
+        ConsumerThreads::start(&self.target, &self.shared, plans, 1, Some(rate))
+    }
+
+    /// Starts consumers and measures until all are subscribed and, with `replay`, have received the buffered events.
+    pub(crate) fn measure_consumer_startup(
+        &self,
+        plans: Vec<ConsumerPlan>,
+        ramp: Option<f64>,
+        replay: bool,
+    ) -> Result<(ConsumerThreads, PhaseStats), Failure> {
+        let (fleet, span, ended) = self.run_consumer_startup(plans, ramp, replay)?;
+        let measured = if replay { span.delivered } else { self.shared.open.load(Ordering::SeqCst) };
+        self.defer_failure(measured > 0, ended)?;
+        Ok((fleet, span))
+    }
+
+    /// Starts consumers and waits for them. Also returns the failure that ended the wait, if any.
+    fn run_consumer_startup(
+        &self,
+        plans: Vec<ConsumerPlan>,
+        ramp: Option<f64>,
+        replay: bool,
+    ) -> Result<(ConsumerThreads, PhaseStats, Option<Failure>), Failure> {
+        let wanted = self.shared.open.load(Ordering::SeqCst) + plans.len() as u64;
+        self.target.prepare_streams()?;
+        if plans.iter().any(|plan| plan.uses_cursor) {
+            self.target.servers().try_for_each(Target::require_cursors)?;
+        }
+        let resumes = plans.iter().any(|plan| plan.cut_every.is_some());
+        let before = self.snapshot();
+        let fleet = ConsumerThreads::start(&self.target, &self.shared, plans, self.consumer_thread_count(), ramp)?;
+        let mut timeline = self.start_timeline(&before);
+        let opened = || {
+            let [open, delivered, due] = [&self.shared.open, &self.shared.delivered, &self.shared.due]
+                .map(|count| count.load(Ordering::Relaxed) as f64);
+            if replay { delivered / due } else { open / wanted as f64 }
+        };
+        self.common.progress.start_next_phase(Duration::ZERO);
+        let watched = self.monitor(&mut timeline, &PhaseProgress("opening", &opened), Duration::ZERO, || {
+            let all_open = self.shared.open.load(Ordering::SeqCst) == wanted;
+            all_open
+                && (!replay
+                    || self.shared.is_delivery_complete()
+                    || (!resumes && self.detect_all_disconnected().is_some()))
+        });
+        let open = self.shared.open.load(Ordering::SeqCst);
+        let ended = match watched {
+            Err(failure) => Some(failure),
+            Ok(()) if open < wanted => {
+                Some(Failure::Stuck(format!("the server confirmed only {open} of {wanted} subscriptions")))
+            }
+            Ok(()) if replay && !resumes && !self.shared.is_delivery_complete() => self.detect_all_disconnected(),
+            Ok(()) => None,
+        };
+        Ok((fleet, self.phase_stats_since(&before, None, timeline), ended))
+    }
+
+    /// Records the failure for a partial report if anything was `measured`, and returns it as an error otherwise.
+    fn defer_failure(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
+        match ended {
+            Some(failure) if measured => {
+                self.early_failure.borrow_mut().get_or_insert(failure);
+                Ok(())
+            }
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether the run ended early, in which case no further phase may start.
+    pub(crate) fn has_ended_early(&self) -> bool {
+        self.early_failure.borrow().is_some()
+    }
+
+    pub(crate) fn connect_publishers(&self, load: &LoadArgs) -> Result<Publishers, Failure> {
+        let attributes = load.attributes(&self.common.session_prefix);
+        let source = match &self.shared.replay {
+            Some(replay) => EventSource::Replayed(Arc::clone(replay)),
+            None => {
+                let generator =
+                    EventGenerator::new(self.shared.run, self.sessions, load.pace.size, attributes, &now_rfc3339());
+                EventSource::Generated(generator)
+            }
+        };
+        self.connect_publishers_with_source(source, load.pace.publishers, load.publish)
+    }
+
+    /// Connects publishers of the events from `source`.
+    pub(crate) fn connect_publishers_with_source(
+        &self,
+        source: EventSource,
+        publishers: u32,
+        publishing: PublishTransport,
+    ) -> Result<Publishers, Failure> {
+        Publishers::new(&self.target, &self.shared, source, publishers, publishing, self.common.patience)
+    }
+
+    /// Publishes without measuring, and waits for delivery.
+    pub(crate) fn publish_unmeasured(
+        &self,
+        publishers: &mut Publishers,
+        pace: &Pace,
+        doing: &str,
+    ) -> Result<(), Failure> {
+        let (_, ended) = self.run_phase(publishers, pace, doing, false);
+        ended.map_or(Ok(()), Err)
+    }
+
+    /// Measures a publishing phase, until everything is delivered or progress stops.
+    pub(crate) fn measure_publishing(
+        &self,
+        publishers: &mut Publishers,
+        pace: &Pace,
+        doing: &str,
+    ) -> Result<PhaseStats, Failure> {
+        let (span, ended) = self.run_phase(publishers, pace, doing, true);
+        self.defer_failure(!publishers.stats.response_times.per_second().is_empty(), ended)?;
+        Ok(span)
+    }
+
+    /// Returns the network's times without load, if `pace` has a schedule to compare them with.
+    fn idle_network_times(&self, pace: &Pace) -> Option<IdleNetwork> {
+        pace.is_scheduled().then(|| *self.idle_network.get_or_init(|| IdleNetwork::measure(&self.target)))
+    }
+
+    /// Runs a publishing phase. Also returns the failure that ended it, if any.
+    fn run_phase(
+        &self,
+        publishers: &mut Publishers,
+        pace: &Pace,
+        doing: &str,
+        is_measured: bool,
+    ) -> (PhaseStats, Option<Failure>) {
+        let network = self.idle_network_times(pace);
+        let before = self.snapshot();
+        let mut timeline = self.start_timeline(&before);
+        let published = || {
+            let sent = self.shared.sent.load(Ordering::Relaxed) - before.sent;
+            (sent as f64 / pace.events as f64).max(before.elapsed_fraction(pace.duration))
+        };
+        // A phase limited only by its event count has no planned duration.
+        self.common.progress.start_next_phase(if pace.duration == Duration::MAX {
+            Duration::ZERO
+        } else {
+            pace.duration
+        });
+        self.shared.longest_read_pass.store(0, Ordering::Relaxed);
+        let (failed, done) = (AtomicBool::new(false), AtomicBool::new(false));
+        let (target, shared, is_done) = (&*self.target, &*self.shared, &done);
+        let round_trip = network.unwrap_or_default().round_trip;
+        let (published, publisher_time, congestion) = std::thread::scope(|scope| {
+            let watcher = network.map(|idle| scope.spawn(move || Congestion::watch(target, idle, shared, is_done)));
+            let publishing = scope.spawn(|| {
+                // Publishers and consumers must count seconds from the same instant.
+                let start = shared.now();
+                if is_measured {
+                    shared.measured_from.store(start, Ordering::SeqCst);
+                }
+                let published = publishers.publish(pace, start, round_trip);
+                failed.store(published.is_err(), Ordering::SeqCst);
+                (published, process_stats::current_thread_time())
+            });
+            let watched = self.monitor(&mut timeline, &PhaseProgress(doing, &published), GRACE, || {
+                publishing.is_finished() && (self.shared.is_delivery_complete() || failed.load(Ordering::SeqCst))
+            });
+            if let Err(failure) = watched {
+                self.shared.fail(failure);
+            }
+            let (published, time) = publishing.join().unwrap_or_else(|_| {
+                let died = std::io::Error::other("the thread panicked");
+                (Err(Failure::Local("the publishing thread", died)), ThreadTime::default())
+            });
+            done.store(true, Ordering::SeqCst);
+            let congestion = watcher.and_then(|watcher| {
+                watcher.thread().unpark();
+                watcher.join().ok()
+            });
+            (published, time, congestion)
+        });
+        // A consumer's failure also stops publishing, so it takes precedence.
+        let ended = self.shared.take_failure().or(published.err());
+        let ended = ended.or_else(|| self.shared.is_publishing_stopped().then_some(Failure::Interrupted));
+        let ended = ended.or_else(|| self.detect_server_exit());
+        if ended.is_some() {
+            self.shared.stop_publishing();
+        }
+        let mut span = self.phase_stats_since(&before, Some(publisher_time), timeline);
+        let is_publishing_saturated =
+            (publisher_time.running + publisher_time.waiting).as_secs_f64() >= BUSY * span.seconds;
+        let read_pass = Duration::from_nanos(self.shared.longest_read_pass.load(Ordering::Relaxed));
+        span.schedule = congestion.map(|congestion| ScheduleStats {
+            not_sent: publishers.stats.not_sent,
+            is_stalled: ended.is_some() || span.excused > 0 || !self.shared.is_delivery_complete(),
+            is_interrupted: ended.as_ref().is_some_and(|end| !end.is_overload() && !matches!(end, Failure::Stuck(_))),
+            // More publishers do not help against a server that has hung or died.
+            generator_limit: publishers
+                .stats
+                .diagnose_publisher_shortage(round_trip)
+                .filter(|_| !matches!(ended, Some(Failure::Stuck(_)))),
+            reconnects: publishers.stats.reconnects,
+            send_delay: p99(&publishers.stats.send_delay),
+            runnable: span.runnable,
+            read_pass: (!is_publishing_saturated).then_some(read_pass),
+            publishers_factor: publishers.stats.needed_publishers_factor(round_trip),
+            round_trip,
+            congestion,
+        });
+        (span, ended)
+    }
+
+    /// Measures an idle phase of this duration.
+    pub(crate) fn measure_idle_phase(&self, time: Duration) -> Result<PhaseStats, Failure> {
+        let before = self.snapshot();
+        let mut timeline = self.start_timeline(&before);
+        self.common.progress.start_next_phase(time);
+        let ended = loop {
+            let left = time.saturating_sub(before.at.elapsed());
+            if left.is_zero() {
+                break None;
+            }
+            if let Err(failure) = self.monitor_once(
+                &mut timeline,
+                &PhaseProgress("holding", &|| before.elapsed_fraction(time)),
+                left.min(TICK),
+            ) {
+                break Some(failure);
+            }
+            if self.common.is_interrupted() {
+                break Some(Failure::Interrupted);
+            }
+            if let Some(failure) = self.detect_all_disconnected() {
+                break Some(failure);
+            }
+        };
+        self.defer_failure(true, ended)?;
+        Ok(self.phase_stats_since(&before, None, timeline))
+    }
+
+    /// Marks the report as incomplete if the run ended early.
+    pub(crate) fn mark_report_if_incomplete(&self, report: &mut Report) {
+        let ended = self.early_failure.take().or(self.shared.take_failure());
+        if let Some(failure) = ended {
+            report.incomplete.get_or_insert(failure.to_string());
+        }
+    }
+
+    /// Publishes the warm-up, if there is one.
+    pub(crate) fn warm_up(&self, publishers: &mut Publishers, pace: Pace, time: Duration) -> Result<(), Failure> {
+        if !time.is_zero() {
+            self.publish_unmeasured(publishers, &Pace { duration: time, events: u64::MAX, ..pace }, "warming up")?;
+        }
+        Ok(())
+    }
+
+    /// Adds the run's non-fatal problems to the report.
+    pub(crate) fn report_problems(&self, report: &mut Report) {
+        let ended = self.shared.ended.load(Ordering::SeqCst);
+        if ended > 0 {
+            report.add_figure("connections_ended_by_server", ended as f64);
+        }
+        report.notes.extend(self.shared.problems());
+        if let Some(trace) = self.shared.replay.as_ref().map(|replay| replay.trace()) {
+            if trace.skipped > 0 {
+                report.notes.push(format!(
+                    "{} events of the trace have no session or no seq, and were left out",
+                    trace.skipped
+                ));
+            }
+            if trace.untimed > 0 {
+                report.notes.push(format!(
+                    "{} events of the trace have no RFC 3339 time, so their timing is unknown",
+                    trace.untimed
+                ));
+            }
+        }
+    }
+
+    pub(crate) fn expected_deliveries(&self, seen: &ConsumerStats) -> u64 {
+        self.shared.due.load(Ordering::SeqCst).max(seen.tally.delivered)
+    }
+
+    /// Returns a failure if deliveries are missing, consumers were disconnected, and no server listens any more.
+    fn detect_server_exit(&self) -> Option<Failure> {
+        let is_refused = |server: &Target| match server.connect() {
+            Err(Failure::Unreachable(_, error)) => {
+                matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound)
+            }
+            _ => false,
+        };
+        let is_cut_off = !self.shared.is_delivery_complete() && self.shared.ended.load(Ordering::SeqCst) > 0;
+        let is_gone = is_cut_off && self.target.servers().all(is_refused);
+        is_gone.then(|| Failure::Stuck("the server stopped listening before it had delivered every event".into()))
+    }
+
+    /// Returns a failure if the server has ended every consumer's connection.
+    fn detect_all_disconnected(&self) -> Option<Failure> {
+        let (ended, open) = (&self.shared.ended, &self.shared.open);
+        let all = ended.load(Ordering::SeqCst) >= open.load(Ordering::SeqCst);
+        all.then(|| Failure::Stuck("the server ended every connection".into()))
+    }
+
+    /// Waits until `done`, or until there is no progress for twice `--patience`. After an interrupt, fails once `grace`
+    /// has passed.
+    fn monitor(
+        &self,
+        timeline: &mut TimelineSampler<'_>,
+        doing: &PhaseProgress<'_>,
+        grace: Duration,
+        mut done: impl FnMut() -> bool,
+    ) -> Result<(), Failure> {
+        let mut last = (self.progress_counters(), Instant::now());
+        let mut interrupted = None;
+        while !done() {
+            self.monitor_once(timeline, doing, TICK)?;
+            if self.common.is_interrupted() {
+                self.shared.stop_publishing();
+                if interrupted.get_or_insert_with(Instant::now).elapsed() >= grace {
+                    return Err(Failure::Interrupted);
+                }
+            }
+            let movement = self.progress_counters();
+            if movement != last.0 {
+                last = (movement, Instant::now());
+            } else if last.1.elapsed() > self.common.patience * 2 {
+                // Doubling the timeout lets a stuck publisher report its more specific error first.
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    fn monitor_once(
+        &self,
+        timeline: &mut TimelineSampler<'_>,
+        doing: &PhaseProgress<'_>,
+        tick: Duration,
+    ) -> Result<(), Failure> {
+        std::thread::sleep(tick);
+        if self.shared.is_stopped()
+            && let Some(failure) = self.shared.take_failure()
+        {
+            return Err(failure);
+        }
+        timeline.sample(self.shared.sent.load(Ordering::Relaxed), self.shared.delivered.load(Ordering::Relaxed));
+        let PhaseProgress(doing, share) = doing;
+        self.common.progress.update(share(), || {
+            let count = |count: &AtomicU64| format_number(count.load(Ordering::Relaxed) as f64);
+            let RunState { open, sent, delivered, .. } = &*self.shared;
+            let (open, sent, delivered) = (count(open), count(sent), count(delivered));
+            format!("{doing}; consumers {open}, events {sent}, deliveries {delivered}")
+        });
+        Ok(())
+    }
+
+    fn progress_counters(&self) -> [u64; 6] {
+        let RunState { delivered, unsettled, sent, answered, open, scheduled_waits, .. } = &*self.shared;
+        [delivered, unsettled, sent, answered, open, scheduled_waits].map(|count| count.load(Ordering::Relaxed))
+    }
+
+    fn consumer_thread_count(&self) -> usize {
+        self.common.threads.map_or_else(|| cpu_count().saturating_sub(1).max(1), usize::from)
+    }
+
+    fn snapshot(&self) -> CounterSnapshot {
+        CounterSnapshot {
+            at: Instant::now(),
+            date: SystemTime::now(),
+            sent: self.shared.sent.load(Ordering::SeqCst),
+            delivered: self.shared.delivered.load(Ordering::SeqCst),
+            wire_bytes: self.shared.wire_bytes.load(Ordering::SeqCst),
+            event_bytes: self.shared.event_bytes.load(Ordering::SeqCst),
+            foreign_bytes: self.shared.foreign_bytes.load(Ordering::SeqCst),
+            excused: self.shared.excused.load(Ordering::SeqCst),
+            server_cpu: (!self.common.pid.is_empty()).then(|| process_stats::cpu_time(&self.common.pid)),
+            threads: process_stats::own_thread_times(),
+        }
+    }
+
+    fn start_timeline(&self, before: &CounterSnapshot) -> TimelineSampler<'a> {
+        let cpu = before.server_cpu.unwrap_or_default();
+        TimelineSampler::new(&self.common.pid, before.at, before.sent, before.delivered, cpu)
+    }
+
+    fn phase_stats_since(
+        &self,
+        before: &CounterSnapshot,
+        publisher: Option<ThreadTime>,
+        timeline: TimelineSampler<'_>,
+    ) -> PhaseStats {
+        let seconds = before.at.elapsed().as_secs_f64();
+        let server_cpu = before.server_cpu.map(|cpu| process_stats::cpu_time(&self.common.pid).saturating_sub(cpu));
+        let threads: Vec<ThreadTime> = process_stats::own_thread_times()
+            .into_iter()
+            .map(|(thread, time)| time.since(before.threads.get(&thread).copied().unwrap_or_default()))
+            .chain(publisher)
+            .collect();
+        let share = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64() / seconds;
+        PhaseStats {
+            began: Some(before.date),
+            seconds,
+            sent: self.shared.sent.load(Ordering::SeqCst) - before.sent,
+            delivered: self.shared.delivered.load(Ordering::SeqCst) - before.delivered,
+            wire_bytes: self.shared.wire_bytes.load(Ordering::SeqCst) - before.wire_bytes,
+            event_bytes: self.shared.event_bytes.load(Ordering::SeqCst) - before.event_bytes,
+            foreign_bytes: self.shared.foreign_bytes.load(Ordering::SeqCst) - before.foreign_bytes,
+            excused: self.shared.excused.load(Ordering::SeqCst) - before.excused,
+            server_cpu,
+            busiest_thread: share(threads.iter().map(|time| time.running).max()),
+            runnable: share(threads.iter().map(|time| time.running + time.waiting).max()),
+            generator: share(Some(threads.iter().map(|time| time.running).sum())) / cpu_count() as f64,
+            timeline: timeline.slices,
+            schedule: None,
+        }
+    }
+}
+
+/// Returns the current time in RFC 3339 format.
+pub(crate) fn now_rfc3339() -> String {
+    humantime::format_rfc3339_millis(SystemTime::now()).to_string()
+}
+
+/// Returns the number of available CPUs.
+pub(crate) fn cpu_count() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}

@@ -1,0 +1,116 @@
+//! Reads CPU time, memory use and a machine description from `/proc`.
+//!
+//! CPU time comes from each thread's `schedstat` (nanoseconds) if available, or else from `stat` (10 ms ticks). Threads
+//! that have exited are missing from `schedstat`, but the servers under test keep their threads.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+/// The length of a tick in `stat`. Linux reports 100 per second.
+const TICK: Duration = Duration::from_millis(10);
+
+/// Returns the total CPU time of these processes.
+pub(crate) fn cpu_time(pids: &[u32]) -> Duration {
+    let running = |threads: HashMap<u32, ThreadTime>| threads.values().map(|time| time.running).sum();
+    pids.iter().map(|&pid| read_thread_times(pid).map_or_else(|| cpu_time_from_stat(pid), running)).sum()
+}
+
+/// A thread's time on a CPU, and its time waiting for one.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ThreadTime {
+    pub(crate) running: Duration,
+    pub(crate) waiting: Duration,
+}
+
+impl ThreadTime {
+    pub(crate) fn since(self, before: Self) -> Self {
+        Self {
+            running: self.running.saturating_sub(before.running),
+            waiting: self.waiting.saturating_sub(before.waiting),
+        }
+    }
+}
+
+/// Returns the times of each of this process's threads, by thread id.
+pub(crate) fn own_thread_times() -> HashMap<u32, ThreadTime> {
+    read_thread_times(std::process::id()).unwrap_or_default()
+}
+
+pub(crate) fn current_thread_time() -> ThreadTime {
+    thread_time(Path::new("/proc/thread-self")).unwrap_or_default()
+}
+
+/// Returns the total memory of these processes in bytes: PSS if available, or else RSS.
+pub(crate) fn memory_bytes(pids: &[u32]) -> u64 {
+    pids.iter()
+        .map(|pid| {
+            let kibibytes = read_numeric_field(Path::new(&format!("/proc/{pid}/smaps_rollup")), "Pss:")
+                .or_else(|| read_numeric_field(Path::new(&format!("/proc/{pid}/status")), "VmRSS:"));
+            kibibytes.unwrap_or(0) * 1024
+        })
+        .sum()
+}
+
+/// Returns the CPU model, the number of available CPUs and the kernel version.
+pub(crate) fn describe_machine() -> String {
+    let model = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = model.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let processors = format!("{} processors", std::thread::available_parallelism().map_or(1, usize::from));
+    let kernel = format!("{} {}", std::env::consts::OS, kernel.trim());
+    model.map(|(_, model)| model.to_owned()).into_iter().chain([processors, kernel]).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the first process id that does not exist.
+pub(crate) fn first_missing_pid(pids: &[u32]) -> Option<u32> {
+    pids.iter().copied().find(|pid| !Path::new(&format!("/proc/{pid}/stat")).exists())
+}
+
+fn read_thread_times(pid: u32) -> Option<HashMap<u32, ThreadTime>> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
+    let times: HashMap<u32, ThreadTime> = threads
+        .flatten()
+        .filter_map(|thread| Some((thread.file_name().to_str()?.parse().ok()?, thread_time(&thread.path())?)))
+        .collect();
+    (!times.is_empty()).then_some(times)
+}
+
+fn thread_time(thread: &Path) -> Option<ThreadTime> {
+    let account = fs::read_to_string(thread.join("schedstat")).ok()?;
+    let mut times = account.split(' ').map(|field| field.parse().ok().map(Duration::from_nanos));
+    Some(ThreadTime { running: times.next()??, waiting: times.next()?? })
+}
+
+fn cpu_time_from_stat(pid: u32) -> Duration {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The command name may contain anything, so count fields from its closing parenthesis.
+    let after = stat.rsplit(')').next().unwrap_or_default();
+    let ticks: u32 = after.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
+    TICK * ticks
+}
+
+fn read_numeric_field(path: &Path, name: &str) -> Option<u64> {
+    let text = fs::read_to_string(path).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+    line.split_whitespace().next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn our_own_process_has_cpu_and_memory() {
+        let own = [std::process::id()];
+        let mut sum = 0_u64;
+        while cpu_time(&own).is_zero() {
+            sum = std::hint::black_box(sum.wrapping_add(1));
+        }
+        assert!(memory_bytes(&own) > 1 << 16);
+        assert_eq!(first_missing_pid(&own), None);
+        assert_eq!(first_missing_pid(&[u32::MAX]), Some(u32::MAX));
+        assert_eq!(cpu_time(&[u32::MAX]), Duration::ZERO);
+    }
+}

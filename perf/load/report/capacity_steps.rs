@@ -1,0 +1,68 @@
+//! The runs of a search for the capacity.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::per_second::percentile_micros;
+use super::{Report, Verdict};
+use crate::load::schedule::Bottleneck;
+use crate::load::units::{format_micros, format_number};
+
+/// All runs of a search, in order.
+#[derive(Debug)]
+pub(crate) struct SearchSteps {
+    /// What the loads count.
+    pub(crate) unit: &'static str,
+    /// The latency limit.
+    pub(crate) p99: Duration,
+    pub(crate) steps: Vec<SearchStep>,
+}
+
+/// One run at one load.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct SearchStep {
+    pub(crate) load: u32,
+    publishers: u32,
+    /// Whether this is one of the longer runs.
+    pub(crate) confirms: bool,
+    pub(crate) p50_us: Option<f64>,
+    pub(crate) p99_us: Option<f64>,
+    /// Why the load was too much, if it was.
+    pub(crate) miss: Option<String>,
+    pub(crate) bottleneck: Option<Bottleneck>,
+}
+
+impl SearchStep {
+    /// Summarizes a run that has been [judged](Report::evaluate).
+    pub(crate) fn from_report(load: u32, publishers: u32, confirms: bool, report: &Report) -> Self {
+        let percentile =
+            |percentile| report.times.as_ref().and_then(|times| percentile_micros(&times.whole, percentile));
+        let miss = match report.verdict() {
+            Verdict::Sound if report.dropped > 0 => Some(format!("the server dropped {} events", report.dropped)),
+            Verdict::Sound => None,
+            Verdict::Incomplete(why) => Some(why),
+            Verdict::Faulty | Verdict::TooSlow => Some(report.verdict_text().1),
+        };
+        let bottleneck = miss.as_ref().map(|_| report.bottleneck.as_ref().map_or(Bottleneck::Server, |found| found.0));
+        Self { load, publishers, confirms, p50_us: percentile(50.0), p99_us: percentile(99.0), miss, bottleneck }
+    }
+
+    pub(super) fn table_cells(&self) -> [String; 4] {
+        let [p50, p99] = [self.p50_us, self.p99_us].map(|micros| micros.map_or("–".into(), format_micros));
+        let publishers =
+            if self.publishers > 1 { format!(" with {} publishers", self.publishers) } else { String::new() };
+        let run = format!("{}{publishers}", if self.confirms { " in a longer run" } else { "" });
+        let result = match self.miss.as_ref().zip(self.bottleneck) {
+            Some((miss, bottleneck)) => format!("failed{run}: {miss} ({})", bottleneck.name()),
+            None => format!("passed{run}"),
+        };
+        [format_number(self.load.into()), p50, p99, result]
+    }
+
+    /// Returns the step as one line of text.
+    pub(crate) fn format_line(&self, unit: &str) -> String {
+        let [load, _, p99, result] = self.table_cells();
+        format!("{load:>9} {unit}  p99 {p99:>8}  {result}")
+    }
+}

@@ -1,0 +1,90 @@
+//! Plans to load many short sessions in one pass over the stream. Reading a single subject takes several round trips,
+//! which would dominate a walk over thousands of sessions.
+
+use std::sync::Arc;
+
+use super::cache::ChunkCache;
+use super::catalog::StreamCatalog;
+use super::chunk::{ChunkKind, ChunkRequest};
+use super::search::FilterSearch;
+use super::session::CatalogSession;
+use crate::relay::filter::group_match::GroupMatch;
+use crate::relay::mail::history::HistoryTarget;
+use crate::relay::mail::read_progress::ReplayPhase;
+use crate::relay::mail::replay_page::PageRequest;
+use crate::relay::replay::store::ANY_TIME;
+
+/// Starting to read a subject takes about as long as receiving this many bytes of records.
+const SUBJECT_COST_BYTES: u64 = 128 << 10;
+/// The longest pass. Other loads wait for it.
+const PASS_BYTES_MAX: u64 = 64 << 20;
+/// How far ahead of a walk a batch looks.
+const SESSIONS_MAX: usize = 4096;
+/// A batch covers a page of a list, but at least this many sessions.
+const LISTED_SESSIONS_MIN: usize = 16;
+
+/// Returns a request for the session that `single` needs and those that the read needs next, if that is cheaper.
+pub(super) fn plan_batch_load(
+    catalog: &StreamCatalog,
+    cache: &ChunkCache,
+    search: Option<&FilterSearch>,
+    page: &PageRequest,
+    single: &ChunkRequest,
+) -> Option<ChunkRequest> {
+    let ChunkKind::Part(name) = &single.key.0 else { return None };
+    let first = catalog.fully_indexed_session(name)?;
+    let is_loaded = |session: &CatalogSession| {
+        cache.find_part(&(ChunkKind::Part(Arc::clone(session.name())), 0), session.last_arrival()).is_some()
+    };
+    let later = upcoming_sessions(catalog, search, page, first)?.into_iter().filter(|session| session.name() != name);
+    let later = later.filter(|session| catalog.fully_indexed_session(session.name()).is_some() && !is_loaded(session));
+    let later = later.filter_map(|session| Some((session, session.single_part_bytes()?)));
+    let (mut names, mut best) = (Vec::new(), None);
+    let (mut after, mut until, mut bytes) = (u64::MAX, 0, 0);
+    for (session, own_bytes) in [(first, first.single_part_bytes()?)].into_iter().chain(later) {
+        after = after.min(session.known_since() - 1).max(catalog.expired_until());
+        until = until.max(session.last_arrival());
+        bytes += own_bytes;
+        let pass_bytes = catalog.estimate_bytes(after, until);
+        if bytes > catalog.bytes_max() / 4 || pass_bytes > PASS_BYTES_MAX {
+            break;
+        }
+        names.push(Arc::clone(session.name()));
+        if names.len() > 1 && pass_bytes <= bytes as u64 + SUBJECT_COST_BYTES * names.len() as u64 {
+            best = Some((names.len(), after, until));
+        }
+    }
+    let (count, after, until) = best?;
+    names.truncate(count);
+    Some(ChunkRequest { key: (ChunkKind::Batch(names), after), until: Some(until) })
+}
+
+/// Returns the sessions whose events a walk or a list will read next.
+fn upcoming_sessions<'a>(
+    catalog: &'a StreamCatalog,
+    search: Option<&FilterSearch>,
+    PageRequest { filter, progress, .. }: &PageRequest,
+    current: &CatalogSession,
+) -> Option<Vec<&'a CatalogSession>> {
+    match &progress.phase {
+        ReplayPhase::Sessions(_) => {
+            let ahead = catalog.sessions_by_rank(current.rank()..).take(SESSIONS_MAX).map(|(_, session)| session);
+            Some(ahead.filter(|session| session.matches(filter, &ANY_TIME) != GroupMatch::None).collect())
+        }
+        ReplayPhase::History(query) => {
+            let HistoryTarget::Sessions(listing) = &query.target else { return None };
+            let queued = listing.queue.iter().rev().filter_map(|(_, name)| catalog.session(name));
+            let lacks_summary = |session: &&CatalogSession| {
+                session.matches(filter, &query.times) == GroupMatch::Unknown
+                    || session.is_trimmed(catalog.expired_until())
+                    || session.boundary_events().iter().any(Vec::is_empty)
+            };
+            let may_match = |session: &&CatalogSession| {
+                search.is_none_or(|search| !search.excludes_session(catalog, session, &query.times, progress.until))
+            };
+            let ahead = queued.take(SESSIONS_MAX).filter(may_match).take(query.limit.max(LISTED_SESSIONS_MIN));
+            Some(ahead.filter(lacks_summary).collect())
+        }
+        ReplayPhase::Positions { .. } | ReplayPhase::Arrivals(_) => None,
+    }
+}

@@ -1,0 +1,71 @@
+//! A summary, in fixed memory, of the sessions that the catalog has dropped. It shows which answers they cannot affect.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::RangeInclusive;
+
+use super::attributes::AttributeSummary;
+use super::session::CatalogSession;
+use crate::relay::filter::Filter;
+use crate::relay::filter::group_match::GroupMatch;
+
+/// The sessions that were dropped during one period.
+#[derive(Default)]
+struct DroppedGroup {
+    /// The arrival number of their last event, or 0.
+    last: u64,
+    /// A Bloom filter of their names.
+    names: Vec<u8>,
+    attributes: AttributeSummary,
+}
+
+/// Two groups take turns, so that expired sessions are forgotten. In the methods, the events up to the arrival number
+/// `floor` have expired.
+#[derive(Default)]
+pub(super) struct DroppedSessions {
+    older: DroppedGroup,
+    newer: DroppedGroup,
+}
+
+/// Returns the byte and the mask of each of a name's bits in a Bloom filter of `bytes` bytes.
+fn bloom_bits(name: &str, bytes: usize) -> [(usize, u8); 3] {
+    [0_u8, 1, 2].map(|seed| {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one((seed, name)) as usize;
+        (hash / 8 % bytes, 1 << (hash % 8))
+    })
+}
+
+impl DroppedSessions {
+    /// Adds a session. `bytes_max` must be the same in every call.
+    pub(super) fn add(&mut self, session: &CatalogSession, floor: u64, bytes_max: usize) {
+        if session.last_arrival() <= floor {
+            return;
+        }
+        if self.older.last <= floor {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        let group = &mut self.newer;
+        group.last = group.last.max(session.last_arrival());
+        group.attributes.merge(session.attributes());
+        group.names.resize((bytes_max / 2).max(1), 0);
+        for (byte, mask) in bloom_bits(session.name(), group.names.len()) {
+            group.names[byte] |= mask;
+        }
+    }
+
+    fn unexpired_groups(&self, floor: u64) -> impl Iterator<Item = &DroppedGroup> {
+        [&self.older, &self.newer].into_iter().filter(move |group| group.last > floor)
+    }
+
+    pub(super) fn may_include(&self, name: &str, floor: u64) -> bool {
+        let mut filters = self.unexpired_groups(floor).map(|group| &group.names);
+        filters.any(|names| bloom_bits(name, names.len()).iter().all(|(byte, mask)| names[*byte] & mask != 0))
+    }
+
+    pub(super) fn may_match(&self, filter: &Filter, times: &RangeInclusive<i64>, floor: u64) -> bool {
+        self.unexpired_groups(floor).any(|group| group.attributes.matches(None, filter, times) != GroupMatch::None)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.older.names.len() + self.newer.names.len()
+    }
+}

@@ -1,0 +1,368 @@
+//! Maps hooks to events (AEP-0002 Annex A). Hooks that ask the user something are in `question.rs` and
+//! `terminal_question.rs`.
+
+use serde::{Deserialize, Serialize};
+
+use super::content::{ContentFilter, ContentPolicy, digest};
+use super::redaction::TextKind;
+use super::{agents, origin};
+use crate::commands::client::attributes::{attribute_text, readable_text};
+use crate::ops::config::{CodingAgent, HookCommand};
+use crate::relay::event::Capture;
+use crate::wire::json::{Kind, ObjectWriter, Value, integer};
+
+/// A longer identifier, such as a tool's name, is truncated.
+const NAME_BYTES_MAX: usize = 256;
+
+/// The JSON object that an agent passes to a hook.
+pub(super) struct HookInput<'a> {
+    pub(super) agent: CodingAgent,
+    /// The hook's [common name](agents::common_name).
+    pub(super) name: String,
+    /// The session's name on the relay: the prefix and the agent's session id.
+    pub(super) session: String,
+    has_prefix: bool,
+    /// The digest of a tool's command, or else of its arguments. It links the hooks of a call that carry no call id.
+    pub(super) call_digest: Option<String>,
+    /// The working directory.
+    pub(super) directory: Option<String>,
+    pub(super) root: Value<'a>,
+}
+
+impl<'a> HookInput<'a> {
+    pub(super) fn new(command: &HookCommand, root: Value<'a>) -> Result<Self, String> {
+        let required = |name: &str| {
+            read_text_member(root, name)
+                .ok_or_else(|| format!("the input is not a hook's payload: it has no string {name}"))
+        };
+        let (name, prefix) = (required("hook_event_name")?, &command.session_prefix);
+        let session = format!("{prefix}{}", required("session_id")?);
+        let name = agents::canonical_hook_name(command.agent, &name, root).to_owned();
+        // Codex adds a description to the arguments when it asks, and Gemini CLI's question has only the command.
+        let arguments = root.non_null_member("tool_input").or_else(|| root.non_null_member("details"));
+        let arguments =
+            arguments.filter(|_| !name.starts_with("Post") || root.non_null_member("tool_use_id").is_none());
+        let call_digest = arguments.map(|arguments| digest(arguments.non_null_member("command").unwrap_or(arguments)));
+        let directory = read_display_text_member(root, "cwd");
+        Ok(Self { agent: command.agent, name, session, has_prefix: !prefix.is_empty(), call_digest, directory, root })
+    }
+
+    /// Returns a member that holds free text.
+    pub(super) fn text_member(&self, name: &str) -> Option<String> {
+        read_display_text_member(self.root, name)
+    }
+
+    /// Returns a member that holds an identifier.
+    pub(super) fn identifier_member(&self, name: &str) -> Option<String> {
+        read_identifier_member(self.root, name)
+    }
+
+    fn keyword_member(&self, name: &str) -> Option<String> {
+        read_keyword_member(self.root, name)
+    }
+
+    pub(super) fn tool_name(&self) -> String {
+        self.identifier_member("tool_name").unwrap_or_else(|| "unknown".to_owned())
+    }
+
+    /// Returns whether the hook is about a tool with which Claude Code asks its user for more than a permission.
+    pub(super) fn is_interactive_tool(&self) -> bool {
+        self.agent == CodingAgent::ClaudeCode && matches!(self.tool_name().as_str(), "AskUserQuestion" | "ExitPlanMode")
+    }
+
+    /// Returns whether the hook asks to apply a patch of Codex. Its `cwd` is then the session's, and not the patch's.
+    pub(super) fn is_codex_patch(&self) -> bool {
+        self.agent == CodingAgent::Codex && self.name == "PermissionRequest" && self.tool_name() == "apply_patch"
+    }
+
+    /// Returns the agent's id for the current turn, if the hook has one.
+    pub(super) fn turn_id(&self) -> Option<String> {
+        self.identifier_member(if self.agent == CodingAgent::QwenCode { "prompt_id" } else { "turn_id" })
+    }
+
+    /// Returns whether the hook says that the agent waits for the next prompt.
+    pub(super) fn is_idle_notice(&self) -> bool {
+        self.name == "Notification" && self.identifier_member("notification_type").as_deref() == Some("idle_prompt")
+    }
+
+    /// Returns the id of the subagent that caused the hook, or "" for the main agent.
+    pub(super) fn subagent_id(&self) -> String {
+        self.identifier_member("agent_id").unwrap_or_default()
+    }
+
+    /// Identifies what a question is about, so that the hook that reports its outcome can be matched with it. A
+    /// permission request has no call id.
+    pub(super) fn question_topic(&self) -> String {
+        match (self.identifier_member("mcp_server_name"), self.root.non_null_member("tool_input")) {
+            (Some(server), _) if self.name.starts_with("Elicitation") => format!("elicitation {server}"),
+            // The user's response changes the input of an interactive tool.
+            (_, Some(input)) if !self.is_interactive_tool() => format!("{} {}", self.tool_name(), digest(input)),
+            _ => self.identifier_member("notification_type").unwrap_or_else(|| self.tool_name()),
+        }
+    }
+
+    /// Returns whether the session certainly has no earlier events.
+    pub(super) fn starts_new_session(&self) -> bool {
+        self.name == "SessionStart" && matches!(self.identifier_member("source").as_deref(), Some("startup" | "clear"))
+    }
+}
+
+/// Returns a member that is a non-empty string.
+pub(super) fn read_text_member(object: Value<'_>, name: &str) -> Option<String> {
+    object.member(name).map(|value| attribute_text(value).into_owned()).filter(|text| !text.is_empty())
+}
+
+/// Returns a member that is a non-empty string for people to read.
+pub(super) fn read_display_text_member(object: Value<'_>, name: &str) -> Option<String> {
+    object.member(name).map(|value| readable_text(value).into_owned()).filter(|text| !text.is_empty())
+}
+
+fn read_identifier_member(object: Value<'_>, name: &str) -> Option<String> {
+    read_text_member(object, name).map(|word| word[..word.floor_char_boundary(NAME_BYTES_MAX)].to_owned())
+}
+
+/// Returns a member only if it is a machine token such as `rate_limit`, which is safe at any capture level.
+fn read_keyword_member(object: Value<'_>, name: &str) -> Option<String> {
+    read_identifier_member(object, name)
+        .filter(|word| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte)))
+}
+
+/// Completes an object and returns its JSON.
+pub(super) fn finish_json(object: ObjectWriter) -> String {
+    String::from_utf8_lossy(&object.finish()).into_owned()
+}
+
+/// An event that has no id or position yet.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct DraftEvent {
+    pub(super) kind: String,
+    pub(super) capture: String,
+    pub(super) run: Option<String>,
+    pub(super) subject: Option<String>,
+    pub(super) cause: Option<String>,
+    /// A JSON object.
+    pub(super) data: String,
+}
+
+impl DraftEvent {
+    pub(super) fn new(kind: &str, filter: ContentFilter<'_>, data: String) -> Self {
+        Self { kind: kind.to_owned(), capture: filter.level.as_str().to_owned(), data, ..Self::default() }
+    }
+}
+
+/// Returns the event for a hook that asks no question, or `None` if the hook has no event.
+pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<DraftEvent> {
+    let mut data = PayloadWriter { input, filter: policy.event_filter(), data: ObjectWriter::default(), subject: None };
+    let (is_qwen, is_gemini) = (input.agent == CodingAgent::QwenCode, input.agent == CodingAgent::GeminiCli);
+    let vendor_type;
+    let kind = match input.name.as_str() {
+        // Compaction is reported once, when it is complete. An elicitation's result only closes its question.
+        "PreCompact" | "ElicitationResult" => return None,
+        // Qwen Code reports a task once more after it has saved it.
+        "TaskCreated" | "TaskCompleted"
+            if is_qwen && input.identifier_member("phase").as_deref() == Some("validation") =>
+        {
+            return None;
+        }
+        // Qwen Code's `PermissionRequest` has already reported this question.
+        "Notification"
+            if is_qwen && input.identifier_member("notification_type").as_deref() == Some("permission_prompt") =>
+        {
+            return None;
+        }
+        "SessionStart" => {
+            data.data.raw("client", format!(r#"{{"name":"{}"}}"#, input.agent.name()).as_bytes());
+            data.copy_keyword("trigger", "source");
+            data.data.optional("gen_ai.request.model", input.identifier_member("model").as_deref());
+            if is_qwen {
+                data.copy_keyword("permission_mode", "permission_mode");
+            }
+            data.copy_text("cwd", "cwd");
+            data.write_session_label();
+            "session.started"
+        }
+        "SessionEnd" => {
+            data.data.string("reason", "normal");
+            "session.ended"
+        }
+        "UserPromptSubmit" => {
+            data.data.string("trigger", "user");
+            data.copy_text("prompt", "prompt");
+            "run.started"
+        }
+        "Stop" => {
+            data.copy_text("summary", if is_gemini { "prompt_response" } else { "last_assistant_message" });
+            if is_qwen {
+                data.copy_count("gen_ai.usage.input_tokens", "input_tokens");
+            }
+            "run.finished"
+        }
+        "StopFailure" => {
+            let reason = input.keyword_member("error").unwrap_or_else(|| "error".to_owned());
+            data.data.string("reason", &reason);
+            let message = data.filtered_text("error_details").or_else(|| data.filtered_text("last_assistant_message"));
+            if !is_qwen || message.is_some() {
+                data.write_error(&reason, message.as_deref());
+            }
+            "run.failed"
+        }
+        "Interrupt" => {
+            data.data.string("by", "user");
+            "run.cancelled"
+        }
+        "PreToolUse" => {
+            data.write_tool();
+            data.copy_value("args", "tool_input", TextKind::Argument);
+            "tool.requested"
+        }
+        "PostToolUse" => {
+            data.write_tool();
+            data.copy_value("result", "tool_response", TextKind::Prose);
+            "tool.completed"
+        }
+        "PostToolUseFailure" if is_gemini => {
+            data.write_tool();
+            let error = input.root.member("tool_response").and_then(|response| response.member("error"));
+            let kind = error.and_then(|error| read_keyword_member(error, "type"));
+            let message = error.and_then(|error| data.filter.filter_text(&read_display_text_member(error, "message")?));
+            data.write_error(kind.as_deref().unwrap_or("tool_error"), message.as_deref());
+            "tool.failed"
+        }
+        "PostToolUseFailure" => {
+            data.write_tool();
+            let is_interrupt = input.root.member("is_interrupt").is_some_and(|flag| flag.kind == Kind::True);
+            let interrupt = if is_qwen { "interrupt" } else { "interrupted" };
+            let message = data.filtered_text("error");
+            data.write_error(if is_interrupt { interrupt } else { "tool_error" }, message.as_deref());
+            "tool.failed"
+        }
+        "PermissionDenied" => {
+            // The hook's `reason` is free text, and this type has no field that may hold any.
+            data.write_tool();
+            data.data.string("by", "policy");
+            "tool.denied"
+        }
+        "SubagentStart" | "SubagentStop" => {
+            data.subject = input.identifier_member("agent_id");
+            data.data.optional("agent_type", input.identifier_member("agent_type").as_deref());
+            if input.name == "SubagentStart" { "delegation.subagent.started" } else { "delegation.subagent.stopped" }
+        }
+        "PostCompact" => {
+            data.copy_keyword("trigger", "trigger");
+            "session.compacted"
+        }
+        "TaskCreated" | "TaskCompleted" => {
+            data.write_task();
+            if input.name == "TaskCreated" { "progress.task.planned" } else { "progress.task.completed" }
+        }
+        "Notification" => {
+            if is_qwen || is_gemini {
+                data.subject = input.keyword_member("notification_type");
+            } else {
+                data.copy_keyword("phase", "notification_type");
+            }
+            data.copy_text("message", "message");
+            "progress.status"
+        }
+        // `agent.idle` has no session, so a token that is limited to a prefix may not publish it.
+        "TeammateIdle" if !input.has_prefix => "agent.idle",
+        name => {
+            if let Some(request) = input.root.member("llm_request").filter(|_| is_gemini) {
+                data.data.optional("model", read_identifier_member(request, "model").as_deref());
+            }
+            vendor_type = format!("x.{}.session.{}", input.agent.name(), to_snake_case(name));
+            &vendor_type
+        }
+    };
+    Some(DraftEvent { subject: data.subject, ..DraftEvent::new(kind, data.filter, finish_json(data.data)) })
+}
+
+/// Copies members of a hook's input into an event's payload. Missing members are left out.
+struct PayloadWriter<'a> {
+    input: &'a HookInput<'a>,
+    filter: ContentFilter<'a>,
+    data: ObjectWriter,
+    subject: Option<String>,
+}
+
+impl PayloadWriter<'_> {
+    fn copy_keyword(&mut self, field: &str, member: &str) {
+        self.data.optional(field, self.input.keyword_member(member).as_deref());
+    }
+
+    fn filtered_text(&self, member: &str) -> Option<String> {
+        self.filter.filter_text(&self.input.text_member(member)?)
+    }
+
+    fn copy_text(&mut self, field: &str, member: &str) {
+        let text = self.filtered_text(member);
+        self.data.optional(field, text.as_deref());
+    }
+
+    /// Writes the session's title or the name of its directory, with the Git branch. The branch needs a field that the
+    /// schema marks as sensitive: a relay would deliver any other field to consumers that may read only metadata.
+    fn write_session_label(&mut self) {
+        let directory = self.input.text_member("cwd").filter(|_| self.filter.level >= Capture::Redacted);
+        let branch = directory.and_then(|directory| self.filter.filter_text(&origin::git_branch(&directory)?));
+        let title = self.filtered_text("session_title");
+        let label = branch.and_then(|branch| {
+            let directory = || Some(self.filtered_text("cwd")?.rsplit('/').find(|name| !name.is_empty())?.to_owned());
+            Some(format!("{} ({branch})", title.clone().or_else(directory)?))
+        });
+        self.data.optional("label", label.or(title).as_deref());
+    }
+
+    fn copy_value(&mut self, field: &str, member: &str, kind: TextKind) {
+        if let Some(value) = self.input.root.non_null_member(member) {
+            self.filter.write_value(&mut self.data, field, value, kind);
+        }
+    }
+
+    fn write_tool(&mut self) {
+        let mut tool = ObjectWriter::default();
+        tool.string("name", &self.input.tool_name());
+        tool.optional("call_id", self.input.identifier_member("tool_use_id").as_deref());
+        self.data.raw("tool", &tool.finish());
+        self.subject = Some(self.input.tool_name());
+        self.copy_count("duration_ms", "duration_ms");
+    }
+
+    fn copy_count(&mut self, field: &str, member: &str) {
+        let count = self.input.root.member(member).and_then(|value| integer(value.text));
+        if let Some(count) = count.and_then(|count| u64::try_from(count).ok()) {
+            self.data.number(field, count);
+        }
+    }
+
+    fn write_error(&mut self, kind: &str, message: Option<&str>) {
+        let mut error = ObjectWriter::default();
+        error.string("type", kind);
+        error.optional("message", message);
+        self.data.raw("error", &error.finish());
+    }
+
+    fn write_task(&mut self) {
+        let is_qwen = self.input.agent == CodingAgent::QwenCode;
+        self.subject = self.input.identifier_member(if is_qwen { "todo_id" } else { "task_id" });
+        let title = self.filtered_text(if is_qwen { "todo_content" } else { "task_subject" });
+        if is_qwen && title.is_none() {
+            return;
+        }
+        let mut task = ObjectWriter::default();
+        task.optional("id", self.subject.as_deref());
+        task.optional("title", title.as_deref());
+        self.data.raw("task", &task.finish());
+    }
+}
+
+/// Turns a hook's name into a valid part of an event type.
+fn to_snake_case(name: &str) -> String {
+    let mut snake = String::new();
+    let mut follows_word = false;
+    for character in name.chars().take(NAME_BYTES_MAX) {
+        snake.extend((follows_word && character.is_ascii_uppercase()).then_some('_'));
+        snake.push(if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '_' });
+        follows_word = character.is_ascii_lowercase() || character.is_ascii_digit();
+    }
+    snake
+}

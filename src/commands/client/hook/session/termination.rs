@@ -1,0 +1,130 @@
+//! Ends the runs and sessions whose end has no hook of its own.
+
+use std::{fs, mem};
+
+use serde::{Deserialize, Serialize};
+
+use super::{HookState, LockedSession, OpenRun, QuestionEnd, QuestionStage, SessionFiles};
+use crate::commands::client::hook::content::ContentFilter;
+use crate::commands::client::hook::event_mapping::DraftEvent;
+use crate::commands::client::hook::process::SessionProcesses;
+use crate::commands::client::hook::transcript::{self, TurnFailure};
+
+/// What a monitor needs to know in order to end a session.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct MonitoredSession {
+    name: String,
+    /// The path of its backlog, which identifies the agent, the relay and the session prefix.
+    backlog: String,
+    processes: SessionProcesses,
+}
+
+impl SessionFiles {
+    /// Returns the names of the sessions that share this one's backlog, and that had a monitor and have not ended.
+    pub(crate) fn monitored_sessions(&self) -> Vec<String> {
+        let paths = fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|entry| entry.path());
+        let states = paths.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
+        // A file that a hook is writing may be unreadable, but its session is then alive.
+        let states = states.filter_map(|path| simd_json::from_slice::<HookState>(&mut fs::read(path).ok()?).ok());
+        let sessions = states.filter_map(|state| state.monitored);
+        sessions.filter(|session| session.backlog == self.backlog.display_path()).map(|session| session.name).collect()
+    }
+}
+
+impl LockedSession<'_> {
+    /// Returns the processes that run the session, unless it has ended.
+    pub(crate) fn processes(&self) -> Option<&SessionProcesses> {
+        self.state.monitored.as_ref().map(|session| &session.processes)
+    }
+
+    pub(crate) fn set_processes(&mut self, processes: SessionProcesses) {
+        let (name, backlog) = (self.files.session.clone(), self.files.backlog.display_path());
+        self.state.monitored = Some(MonitoredSession { name, backlog, processes });
+    }
+
+    /// Returns whether the agent waits for an answer, through the relay or in its terminal.
+    pub(crate) fn awaits_answer(&self) -> bool {
+        self.state.is_handed_over || self.questions().iter().any(|open| open.stage != QuestionStage::Closed)
+    }
+
+    /// Ends the questions, the runs and the session of an agent that has gone.
+    pub(crate) fn end_without_hook(&mut self, filter: ContentFilter<'_>) {
+        for id in self.questions().iter().map(|open| open.id.clone()).collect::<Vec<_>>() {
+            self.close_question(&id, &QuestionEnd::Dismissed("the agent's process or terminal has gone"));
+        }
+        self.end_failed_runs(filter);
+        let ended = DraftEvent::new("session.ended", filter, r#"{"reason":"killed"}"#.to_owned());
+        self.prepare_session_end(&ended.capture);
+        self.emit(&ended);
+        self.state.has_ended = true;
+    }
+
+    /// Cancels the open runs, and forgets what only a running session needs.
+    pub(super) fn prepare_session_end(&mut self, capture: &str) {
+        for run in mem::take(&mut self.state.subagent_runs) {
+            self.end_run(run, "run.cancelled", r#"{"by":"shutdown"}"#.to_owned(), capture);
+        }
+        self.cancel_run("shutdown", capture);
+        self.state.calls.clear();
+        self.state.questions.iter_mut().for_each(|open| open.has_moved = false);
+        self.state.monitored = None;
+    }
+
+    /// Ends the open runs whose transcript shows that they have failed.
+    pub(crate) fn end_failed_runs(&mut self, filter: ContentFilter<'_>) {
+        let open = self.state.subagent_runs.iter().chain(&self.state.run);
+        let failed = open.filter_map(|run| {
+            let failure = transcript::read_turn_failure(run.transcript.as_ref()?, &run.id)?;
+            Some((run.id.clone(), failure_payload(&failure, filter)?))
+        });
+        for (id, data) in failed.collect::<Vec<_>>() {
+            if let Some(run) = self.take_run(&id) {
+                self.end_run(run, "run.failed", data, filter.level.as_str());
+            }
+        }
+    }
+
+    /// Removes an open run of the main agent or of a subagent.
+    pub(super) fn take_run(&mut self, id: &str) -> Option<OpenRun> {
+        let main = self.state.run.take_if(|run| run.id == id);
+        main.or_else(|| self.state.subagent_runs.extract_if(.., |run| run.id == id).next())
+    }
+
+    /// Ends the open run of a subagent with an event of this `kind`. Codex has no `EarlyExit` for such a run.
+    pub(super) fn end_subagent_run(&mut self, subagent: &str, kind: &str, capture: &str) {
+        let run = self.state.subagent_runs.extract_if(.., |run| run.subagent == subagent).next();
+        if let Some(run) = run {
+            self.end_run(run, kind, "{}".to_owned(), capture);
+        }
+    }
+
+    /// Cancels the open run of the main agent.
+    pub(super) fn cancel_run(&mut self, by: &str, capture: &str) {
+        if let Some(run) = self.state.run.take() {
+            self.end_run(run, "run.cancelled", format!(r#"{{"by":"{by}"}}"#), capture);
+        }
+    }
+
+    fn end_run(&mut self, run: OpenRun, kind: &str, data: String, capture: &str) {
+        let (kind, capture) = (kind.to_owned(), capture.to_owned());
+        self.emit(&DraftEvent { kind, capture, run: Some(run.id), subject: None, cause: Some(run.event), data });
+    }
+}
+
+/// Returns the payload of `run.failed`.
+fn failure_payload(failure: &TurnFailure, filter: ContentFilter<'_>) -> Option<String> {
+    #[derive(Serialize)]
+    struct FailedRun<'a> {
+        reason: &'a str,
+        error: FailedRunError<'a>,
+    }
+    #[derive(Serialize)]
+    struct FailedRunError<'a> {
+        #[serde(rename = "type")]
+        kind: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        message: Option<String>,
+    }
+    let error = FailedRunError { kind: &failure.code, message: filter.filter_text(&failure.message) };
+    simd_json::to_string(&FailedRun { reason: &failure.code, error }).ok()
+}

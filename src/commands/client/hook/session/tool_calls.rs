@@ -1,0 +1,116 @@
+//! The tool calls that have not ended, and which of them a permission request is about.
+
+use serde::{Deserialize, Serialize};
+
+use super::LockedSession;
+use crate::commands::client::hook::event_mapping::HookInput;
+use crate::ops::config::CodingAgent;
+
+/// Unfinished tool calls that are remembered, to link each result to its request. The oldest is forgotten first.
+const CALLS_MAX: usize = 64;
+
+/// A tool call that has not ended.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct OpenToolCall {
+    /// The agent's id for the call. It is empty if the agent has none.
+    pub(super) id: String,
+    /// The id of its `tool.requested` event.
+    pub(super) event: String,
+    #[serde(default)]
+    pub(super) tool: String,
+    /// Its [`HookInput::call_digest`].
+    #[serde(default)]
+    digest: String,
+    /// Codex only: the id of the shell command that contains this patch.
+    parent: Option<String>,
+    /// Codex only: the call's working directory.
+    directory: Option<String>,
+    /// Codex only: the call's turn. A call that the user has cancelled never ends.
+    turn: Option<String>,
+    /// Whether a process waits for Codex's daemon to ask about the call.
+    #[serde(default)]
+    is_claimed: bool,
+}
+
+impl OpenToolCall {
+    /// Returns whether a hook without a call id may be about this call.
+    pub(super) fn matches_hook(&self, input: &HookInput<'_>) -> bool {
+        input.call_digest.as_ref() == Some(&self.digest)
+            && input.identifier_member("tool_name").is_none_or(|tool| tool == self.tool)
+    }
+
+    /// Returns the id by which Codex's daemon names the call.
+    fn codex_item_id(&self) -> &str {
+        self.parent.as_ref().unwrap_or(&self.id)
+    }
+
+    /// Returns whether a permission request of Codex may be about this call.
+    fn matches_permission_request(&self, input: &HookInput<'_>) -> bool {
+        let is_same_place = input.is_codex_patch() || self.directory == input.directory;
+        self.matches_hook(input) && self.turn == input.turn_id() && is_same_place
+    }
+}
+
+/// The call that a permission request of Codex is about.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CallAwaitingPermission {
+    /// The id of its `tool.requested` event.
+    pub(super) event: String,
+    /// The id by which Codex's daemon names the call.
+    pub(crate) item: String,
+    pub(crate) directory: Option<String>,
+}
+
+impl LockedSession<'_> {
+    /// Remembers the call that a hook has announced with the event `event`.
+    pub(super) fn add_call(&mut self, input: &HookInput<'_>, event: String) {
+        let is_codex = input.agent == CodingAgent::Codex;
+        let calls = &mut self.state.calls;
+        calls.drain(..calls.len().saturating_sub(CALLS_MAX - 1));
+        calls.push(OpenToolCall {
+            id: input.identifier_member("tool_use_id").unwrap_or_default(),
+            event,
+            tool: input.tool_name(),
+            digest: input.call_digest.clone().unwrap_or_default(),
+            parent: input.identifier_member("parent_tool_use_id").filter(|_| is_codex),
+            directory: input.directory.clone().filter(|_| is_codex),
+            turn: input.turn_id().filter(|_| is_codex),
+            is_claimed: false,
+        });
+    }
+
+    /// Returns the working directory of the latest call that a permission request of Codex may be about.
+    pub(crate) fn call_working_directory(&self, input: &HookInput<'_>) -> Option<String> {
+        self.state.calls.iter().rfind(|call| call.matches_permission_request(input))?.directory.clone()
+    }
+
+    /// Reserves the latest call that a permission request of Codex may be about, so that an equal request gets another.
+    /// With `must_be_alone`, fails if an equal call is reserved.
+    pub(crate) fn claim_call(&mut self, input: &HookInput<'_>, must_be_alone: bool) -> Option<CallAwaitingPermission> {
+        let calls = &mut self.state.calls;
+        if must_be_alone && calls.iter().any(|call| call.is_claimed && call.matches_permission_request(input)) {
+            return None;
+        }
+        let call = calls.iter_mut().rfind(|call| !call.is_claimed && call.matches_permission_request(input))?;
+        call.is_claimed = true;
+        Some(CallAwaitingPermission {
+            event: call.event.clone(),
+            item: call.codex_item_id().to_owned(),
+            directory: call.directory.clone(),
+        })
+    }
+
+    /// Ends a reservation. Codex asks about a call again if its sandbox has made it fail.
+    pub(super) fn release_call(&mut self, event: &str) {
+        self.state.calls.iter_mut().filter(|call| call.event == event).for_each(|call| call.is_claimed = false);
+    }
+
+    /// Returns whether Codex's daemon names an open call by this id.
+    pub(crate) fn has_codex_item(&self, item: &str) -> bool {
+        self.state.calls.iter().any(|call| call.codex_item_id() == item)
+    }
+
+    pub(crate) fn has_call(&self, asked: &CallAwaitingPermission) -> bool {
+        self.state.calls.iter().any(|call| call.event == asked.event)
+    }
+}

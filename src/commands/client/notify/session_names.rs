@@ -1,0 +1,120 @@
+//! Finds the names of sessions that began before `notify` did. Only `session.started` has a session's name.
+//!
+//! The relay may remove that event at any time, so the names of the most recent sessions are read at the start. Any
+//! other name is read when a message first needs it.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::time::Duration;
+
+use super::alert::{Alert, session_name};
+use crate::commands::client::attributes::EventAttributes;
+use crate::commands::client::error::LinkError;
+use crate::commands::client::feed::Feed;
+use crate::commands::client::feed::message::ServerMessage;
+use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink};
+use crate::commands::client::print_notice;
+use crate::commands::client::tail::positions::session_key;
+use crate::commands::http::percent_encode;
+use crate::wire::json::value_at;
+
+/// The number of sessions whose names are read at the start.
+const RECENT_SESSIONS: usize = 100;
+/// Maximum names that [`SessionNameCache`] remembers. At the limit, it forgets the one that it read first.
+const CACHED_NAMES_MAX: usize = 1000;
+/// If the relay is silent for this long, a message is sent without the missing names.
+const NAME_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn session_started_query() -> String {
+    format!("filter={}&capture=redacted", percent_encode(r#"{"type":"session.started"}"#))
+}
+
+/// Passes the last `session.started` of each recent session to `on_start`, the oldest first.
+pub(super) fn read_recent_session_starts(
+    link: &RelayLink,
+    mut on_start: impl FnMut(&str),
+) -> Result<(), Box<dyn Error>> {
+    match link.get(&format!("/history?{}&limit={RECENT_SESSIONS}", session_started_query())) {
+        Ok(page) => {
+            let sessions = value_at(&page, 0).and_then(|page| page.member("sessions"));
+            let sessions = sessions.into_iter().flat_map(|list| list.elements());
+            let starts: Vec<_> = sessions.filter_map(|session| session.member("latest")).collect();
+            starts.iter().rev().for_each(|start| on_start(start.text));
+            Ok(())
+        }
+        // A proxy may forward the event endpoints but not this one. A replay is then the only source of names.
+        Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => {
+            let mut feed = Feed::Stream(
+                link.open_stream(&format!("/stream?{}&live=0&from=all", session_started_query()), FEED_READ_TIMEOUT)?,
+            );
+            while feed.wait_for_input()? {
+                while let Some((_, parsed)) = feed.next() {
+                    if let ServerMessage::Event(text) = parsed {
+                        on_start(&text);
+                    }
+                }
+            }
+            Ok(())
+        }
+        // Without an index for the token's grants, the relay may have to search all of its events.
+        Err(LinkError::Timeout(why)) => {
+            print_notice(&format!("cannot read the names of recent sessions: {why}"));
+            Ok(())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The names that were read from `/history` for earlier messages.
+pub(super) struct SessionNameCache<'a> {
+    link: &'a RelayLink,
+    /// Each session's key and name.
+    cache: VecDeque<(String, String)>,
+}
+
+impl<'a> SessionNameCache<'a> {
+    pub(super) fn new(link: &'a RelayLink) -> Self {
+        Self { link, cache: VecDeque::new() }
+    }
+
+    /// Names the alerts that show a session's id. After a failed request, it uses only the cached names.
+    pub(super) fn fill_in_names(&mut self, alerts: &mut [Alert]) {
+        let mut has_failed = false;
+        for alert in alerts {
+            let Some(agent) = alert.agent_if_session_unnamed() else { continue };
+            if !has_failed && let Err(error) = self.load(&alert.session) {
+                print_notice(&format!("cannot read the name of a session: {error}"));
+                has_failed = true;
+            }
+            if let Some(name) = self.cached_name(&alert.session) {
+                alert.who = format!("{agent} in {name}");
+            }
+        }
+    }
+
+    fn cached_name(&self, session: &str) -> Option<&str> {
+        let wanted = session_key(session);
+        self.cache.iter().find(|(key, _)| *key == wanted).map(|(_, name)| name.as_str())
+    }
+
+    fn load(&mut self, session: &str) -> Result<(), LinkError> {
+        if self.cached_name(session).is_none()
+            && let Some(name) = read_name(self.link, session)?
+        {
+            if self.cache.len() == CACHED_NAMES_MAX {
+                self.cache.pop_front();
+            }
+            self.cache.push_back((session_key(session).into_owned(), name));
+        }
+        Ok(())
+    }
+}
+
+fn read_name(link: &RelayLink, session: &str) -> Result<Option<String>, LinkError> {
+    let page = link.get_with_timeout(
+        &format!("/history?{}&session={}", session_started_query(), percent_encode(session)),
+        NAME_TIMEOUT,
+    )?;
+    let events = value_at(&page, 0).and_then(|page| page.member("events")).into_iter().flat_map(|list| list.elements());
+    Ok(events.filter_map(|event| session_name(&EventAttributes::read(event.text))).last())
+}

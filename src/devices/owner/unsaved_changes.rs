@@ -1,0 +1,159 @@
+//! Tracks unsaved changes of device state (*notes*), to retry failed saves (`docs/reference/protocol-devices.md` §5).
+//!
+//! Only the newest note per device and field is kept. An account keeps at most `devices_max` notes, however long the
+//! database is down, and has one retry timer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::store::accounts::ids::DeviceId;
+use crate::store::accounts::rows::DeviceStateChange;
+
+use super::super::mail::Address;
+pub use crate::devices::compat::owner_unsaved_changes::*;
+
+/// Identifies a note that is being saved.
+#[derive(Debug, Clone)]
+pub struct ChangeTicket {
+    /// The device that changed.
+    pub device: DeviceId,
+    /// The field that changed.
+    field: u8,
+    /// A serial number within the account.
+    number: u64,
+    /// The note makes the device invisible.
+    pub hides: bool,
+    /// The sender, and the frame to broadcast after saving.
+    pub said: Option<(Address, Arc<Vec<u8>>)>,
+}
+
+#[derive(Debug)]
+struct UnsavedChange {
+    number: u64,
+    note: DeviceStateChange,
+    /// Saving failed, and no retry is in flight.
+    needs_retry: bool,
+    /// The note was broadcast before it was saved.
+    is_broadcast: bool,
+}
+
+/// An account's unsaved notes.
+#[derive(Debug, Default)]
+pub struct UnsavedChanges {
+    /// By device and field.
+    kept: BTreeMap<(DeviceId, u8), UnsavedChange>,
+    next: u64,
+    /// The retry timer is set.
+    will_retry: bool,
+    /// The last save failed, so new notes are broadcast before they are saved.
+    is_failing: bool,
+}
+
+const fn changed_field_index(note: &DeviceStateChange) -> u8 {
+    match note {
+        DeviceStateChange::Visible(_) => 0,
+        DeviceStateChange::ProjectDirectory(_) => 1,
+        DeviceStateChange::Presence(..) => 2,
+    }
+}
+
+impl UnsavedChanges {
+    /// Records a note that is about to be saved. Above `kept_max` notes, a failed save is not retried.
+    pub fn begin_save(
+        &mut self,
+        device: DeviceId,
+        note: DeviceStateChange,
+        said: Option<(Address, Arc<Vec<u8>>)>,
+        kept_max: usize,
+    ) -> ChangeTicket {
+        self.next += 1;
+        let (number, field, hides) = (self.next, changed_field_index(&note), note == DeviceStateChange::Visible(false));
+        if self.kept.len() < kept_max || self.kept.contains_key(&(device, field)) {
+            self.kept.insert(
+                (device, field),
+                UnsavedChange { number, note, needs_retry: false, is_broadcast: self.is_failing },
+            );
+        }
+        ChangeTicket { device, field, number, hides, said }
+    }
+
+    /// Returns whether the last save failed.
+    #[must_use]
+    pub const fn is_failing(&self) -> bool {
+        self.is_failing
+    }
+
+    /// Removes a note that was saved, or whose device does not exist.
+    pub fn finish_save(&mut self, ticket: &ChangeTicket) {
+        self.is_failing = false;
+        let key = (ticket.device, ticket.field);
+        if self.kept.get(&key).is_some_and(|kept| kept.number == ticket.number) {
+            self.kept.remove(&key);
+        }
+    }
+
+    /// Returns whether a newer value was already broadcast, which happens when saves fail.
+    #[must_use]
+    pub fn is_outdated(&self, ticket: &ChangeTicket) -> bool {
+        let kept = self.kept.get(&(ticket.device, ticket.field));
+        kept.is_some_and(|kept| kept.is_broadcast && kept.number > ticket.number)
+    }
+
+    /// Records a failed save. Returns whether the caller must set the retry timer.
+    pub fn record_failed_save(&mut self, ticket: &ChangeTicket) -> bool {
+        self.is_failing = true;
+        let kept = self.kept.get_mut(&(ticket.device, ticket.field));
+        let Some(kept) = kept.filter(|kept| kept.number == ticket.number) else { return false };
+        (kept.needs_retry, kept.is_broadcast) = (true, true);
+        !std::mem::replace(&mut self.will_retry, true)
+    }
+
+    /// Returns up to `most` failed notes, and marks them as in flight.
+    pub fn retry(&mut self, most: usize) -> Vec<(ChangeTicket, DeviceStateChange)> {
+        let again = |(&(device, field), kept): (&(DeviceId, u8), &mut UnsavedChange)| {
+            let ticket = ChangeTicket { device, field, number: kept.number, hides: false, said: None };
+            std::mem::take(&mut kept.needs_retry).then(|| (ticket, kept.note.clone()))
+        };
+        let tried = self.kept.iter_mut().filter_map(again).take(most).collect();
+        self.will_retry = self.kept.values().any(|kept| kept.needs_retry);
+        tried
+    }
+
+    /// Returns whether failed notes await a retry.
+    #[must_use]
+    pub const fn will_retry(&self) -> bool {
+        self.will_retry
+    }
+
+    /// Returns whether all notes are saved.
+    #[cfg(test)]
+    pub fn is_empty(&self) -> bool {
+        self.kept.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn the_newest_value_is_retried_until_it_is_saved() {
+        let mut notes = UnsavedChanges::default();
+        let device = DeviceId(Uuid::nil());
+        let begin = |notes: &mut UnsavedChanges, visible| {
+            notes.begin_save(device, DeviceStateChange::Visible(visible), None, 1)
+        };
+        let (first, second) = (begin(&mut notes, true), begin(&mut notes, false));
+        assert!(!notes.record_failed_save(&first), "a newer change is still in flight");
+        assert!(notes.record_failed_save(&second) && notes.is_outdated(&first) && !notes.is_outdated(&second));
+        let (again, note) = notes.retry(9).pop().unwrap();
+        assert_eq!(note, DeviceStateChange::Visible(false));
+        assert!(notes.retry(9).is_empty() && !notes.is_empty());
+        notes.finish_save(&first);
+        assert!(!notes.is_empty());
+        notes.finish_save(&again);
+        assert!(notes.is_empty());
+    }
+}

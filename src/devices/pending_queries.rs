@@ -1,0 +1,132 @@
+//! Tracks one core's queries to the account database (*questions*) and their timeouts.
+//!
+//! A query fails if it times out or the queue is full. Late results are dropped, except for a
+//! [`PendingQuery::Request`]: its change may have been committed, so the owner must still act on it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::{ConnId, CoreId};
+use crate::store::accounts::handle::AccountsHandle;
+use crate::store::accounts::ids::UserId;
+use crate::store::accounts::jwt::JwtDetails;
+use crate::store::accounts::query::{AccountQuery, AccountQueryError, AccountQueryResult};
+use crate::store::push::PushContent;
+
+use super::api::{RequestKind, UncheckedRequest};
+use super::mail::Address;
+use super::owner::unsaved_changes::ChangeTicket;
+pub use crate::devices::compat::pending_queries::*;
+
+/// The purpose of a database query.
+#[derive(Debug)]
+pub enum PendingQuery {
+    /// Authenticates a WebSocket upgrade.
+    Upgrade(ConnId),
+    /// Authenticates an HTTP request.
+    RequestBearer(ConnId, UncheckedRequest),
+    /// Validates this connection's registration.
+    Registration(Address),
+    /// Executes an HTTP request. The address is `None` after a timeout.
+    Request(UserId, Option<Address>, RequestKind),
+    /// Saves a device's state change.
+    Note(UserId, ChangeTicket),
+    /// Finds the phones for a push.
+    Push(PushContent),
+    /// Saves all devices as offline at shutdown.
+    AllOffline,
+    /// Finds the phones for a push that counts against this account's share of the push queue.
+    PushFor(UserId, PushContent),
+}
+
+/// A core's pending database queries.
+#[derive(Debug)]
+pub struct PendingQueries {
+    core: CoreId,
+    handle: AccountsHandle,
+    time: Duration,
+    /// Queries and their deadlines, by ascending token.
+    in_flight: BTreeMap<u64, (Option<Deadline>, PendingQuery)>,
+    next: u64,
+    /// Queries that were refused or abandoned.
+    failed: VecDeque<PendingQuery>,
+}
+
+impl PendingQueries {
+    /// Creates an empty set. Queries time out after `time`.
+    #[must_use]
+    pub fn new(core: CoreId, handle: AccountsHandle, time: Duration) -> Self {
+        Self { core, handle, time, in_flight: BTreeMap::new(), next: 0, failed: VecDeque::new() }
+    }
+
+    pub(super) const fn skip_tokens_below(&mut self, token: u64) {
+        self.next = token;
+    }
+
+    /// Sends a query. Even a refusal is reported later, not during this call.
+    pub fn submit(&mut self, now: Now, pending: PendingQuery, question: AccountQuery) {
+        self.submit_with_jwt(now, pending, question, JwtDetails::default());
+    }
+
+    /// Sends a query that may be a sign-in with the JWT that `jwt` describes.
+    pub(super) fn submit_with_jwt(&mut self, now: Now, pending: PendingQuery, question: AccountQuery, jwt: JwtDetails) {
+        self.next += 1;
+        if self.handle.submit_query_with_jwt(self.core, self.next, question, jwt) {
+            self.in_flight.insert(self.next, (Some(now.after(self.time)), pending));
+        } else {
+            self.failed.push_back(pending);
+        }
+    }
+
+    /// Removes a pending query and returns its purpose.
+    pub fn take_pending(&mut self, token: u64) -> Option<PendingQuery> {
+        self.in_flight.remove(&token).map(|(_, pending)| pending)
+    }
+
+    /// Returns the next query that has failed or timed out, with its error.
+    pub fn next_failed(&mut self, now: Now) -> Option<(PendingQuery, AccountQueryResult)> {
+        let failed = self.failed.pop_front().or_else(|| self.next_timed_out(now))?;
+        Some((failed, AccountQueryResult::Failed(AccountQueryError::Unreachable)))
+    }
+
+    fn next_timed_out(&mut self, now: Now) -> Option<PendingQuery> {
+        // All queries have the same timeout, so the first deadline is the earliest. Timed-out requests have none.
+        let is_late = |until: &Option<Deadline>| until.is_some_and(|until| until.is_due(now));
+        let waiting = self.in_flight.iter_mut().find(|(_, (until, _))| until.is_some())?;
+        let (token, (until, pending)) = waiting;
+        if !is_late(until) {
+            return None;
+        }
+        if let PendingQuery::Request(user, to, kind) = pending {
+            *until = None;
+            return Some(PendingQuery::Request(*user, to.take(), *kind));
+        }
+        let token = *token;
+        self.take_pending(token)
+    }
+
+    /// Returns when the next query times out.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Deadline> {
+        self.in_flight.values().find_map(|(until, _)| *until)
+    }
+
+    /// Returns whether refused or abandoned queries are still to be reported.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        !self.failed.is_empty()
+    }
+
+    /// Returns whether no queries are pending.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.failed.is_empty()
+    }
+
+    /// Fails all pending queries.
+    pub fn fail_all(&mut self) {
+        let in_flight = std::mem::take(&mut self.in_flight);
+        self.failed.extend(in_flight.into_values().map(|(_, pending)| pending));
+    }
+}

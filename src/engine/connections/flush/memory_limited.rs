@@ -1,0 +1,60 @@
+//! Limits a write to what the socket may hold while kernel memory is short (`socket_budget.rs`).
+
+use super::FlushBudget;
+use crate::engine::connection::close_state::ClosePhase;
+use crate::engine::connection::list_membership::WorkList;
+use crate::engine::connections::Connections;
+use crate::engine::connections::resources::CoreResources;
+use crate::engine::service::ConnId;
+
+impl Connections {
+    /// Writes part of a connection's queue, or makes it wait, if the socket may not take all of it. Returns false if
+    /// the caller must write it as usual.
+    #[inline]
+    pub(super) fn write_if_memory_limited(
+        &mut self,
+        id: ConnId,
+        resources: &mut CoreResources,
+        flush: &mut FlushBudget,
+    ) -> bool {
+        resources.socket_budget.is_over_half_used() && self.write_within_capacity(id, resources, flush)
+    }
+
+    #[cold]
+    fn write_within_capacity(&mut self, id: ConnId, resources: &mut CoreResources, flush: &mut FlushBudget) -> bool {
+        let now = resources.clock.now();
+        let Some(mut of) = self.find(id, resources) else { return false };
+        let (conn, resources) = (&mut *of.conn, &mut *of.resources);
+        let is_due = conn.membership.contains(WorkList::Flush) && conn.close_state.phase() != ClosePhase::Over;
+        if !is_due || !conn.flags.writable || conn.queue.is_empty() {
+            return false;
+        }
+        resources.socket_budget.measure(&conn.socket, &mut conn.socket_use, now);
+        let capacity = resources.socket_budget.capacity(conn.socket_use, now);
+        // A compressed connection gets one small write per visit anyway.
+        if capacity >= conn.queue.bytes() || (capacity > 0 && conn.compression.is_some()) {
+            return false;
+        }
+        conn.membership.leave(WorkList::Flush);
+        flush.calls = flush.calls.saturating_sub(1);
+        if capacity == 0 {
+            conn.flags.writable = false;
+            conn.flags.awaits_socket_budget = true;
+            of.after_write(0);
+            self.request_scan(now);
+            return true;
+        }
+        let backlog_before = conn.queue.backlog_bytes();
+        let result = resources.output.write_at_most(&mut conn.socket, &mut conn.queue, capacity);
+        resources.update_backlog_totals(conn, backlog_before);
+        match result {
+            Ok((taken, offered)) => {
+                conn.flags.writable = taken == offered;
+                flush.bytes = flush.bytes.saturating_sub(taken);
+                of.after_single_write(taken);
+            }
+            Err(error) => of.on_write_error(&error),
+        }
+        true
+    }
+}

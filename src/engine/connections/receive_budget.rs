@@ -1,0 +1,149 @@
+//! Enforces the receive budget: the process-wide limit on memory for incomplete input.
+//!
+//! The budget counts incomplete heads, bodies and messages, and the message that paused a WebSocket, which the service
+//! holds until it resumes. Below the limit, all connections are read. At the limit:
+//!
+//! - The first [`RECEIVE_BYTES_FREE`] of each head, body or message are still read, so small requests never wait.
+//! - One connection in the process has *priority* and is still read, which prevents deadlock and lets any permitted
+//!   body be received. It *borrows* memory beyond the limit. It keeps priority until its upload is complete, or until
+//!   it falls below [`FAVOUR_BYTES_PER_SECOND_MIN`] and a waiting connection takes over. Other cores get the first
+//!   chance to take over.
+//! - At most [`BORROWERS_MAX`] connections hold borrowed memory. If the connection with priority would exceed that
+//!   number, an earlier borrower is rejected.
+//! - Other connections wait in FIFO order, and are rejected if a wait exceeds the body timeout.
+//!
+//! A stalled upload times out and frees its memory (`connection/upload_timer.rs`). Total memory is at most the limit, plus
+//! one read per core, [`BORROWERS_MAX`] bodies, and each connection's exempt bytes.
+//!
+//! [`BORROWERS_MAX`]: crate::limits::BORROWERS_MAX
+//! [`RECEIVE_BYTES_FREE`]: crate::limits::RECEIVE_BYTES_FREE
+//! [`FAVOUR_BYTES_PER_SECOND_MIN`]: crate::limits::FAVOUR_BYTES_PER_SECOND_MIN
+
+use std::io;
+
+use crate::engine::connection::ProtocolState;
+use crate::engine::connection::list_membership::WorkList;
+use crate::engine::connection::upload_timer::{CONNECTION_BYTES_MAX, UploadStatus, UploadTimer};
+use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::{ConnectionMut, Connections};
+use crate::engine::limit_warnings::ProcessLimit;
+use crate::engine::process_state::ReceiveGrant;
+use crate::engine::socket::Received;
+use crate::limits::RECEIVE_BYTES_FREE;
+
+/// The waiting connections that are retried per iteration. Many may wait, and most retries fail.
+const WOKEN_MAX: usize = 64;
+
+impl Connections {
+    /// Retries the connections that have waited longest for the receive budget.
+    pub(in crate::engine) fn retry_starved(&mut self, resources: &mut CoreResources) {
+        let mut left = WOKEN_MAX;
+        while left > 0
+            && let Some(id) = self.lists.next_starved()
+        {
+            if let Some(mut conn) = self.find(id, resources)
+                && conn.membership.leave(WorkList::Starved)
+            {
+                conn.schedule_input();
+                left -= 1;
+            }
+        }
+    }
+}
+
+impl ConnectionMut<'_> {
+    /// Reads the socket once, and keeps the growth of its receive buffer within the budget for that.
+    #[inline]
+    pub(in crate::engine) fn read_socket(&mut self, into: &mut [u8]) -> io::Result<Received> {
+        let (conn, budget) = (&mut *self.conn, &self.resources.process.receive_buffers);
+        conn.receive_buffer.before_read(&conn.socket, budget);
+        let received = conn.socket.read(into)?;
+        if let Received::Bytes(bytes) = received {
+            conn.receive_buffer.after_read(bytes, bytes == into.len(), &conn.socket, budget);
+        }
+        Ok(received)
+    }
+
+    /// Returns how many bytes the connection may read now, or 0 if it must wait.
+    pub(in crate::engine) fn read_capacity(&mut self) -> usize {
+        let Some(received) = self.conn.received_bytes() else { return CONNECTION_BYTES_MAX };
+        let (global_id, now) = (self.resources.global_id(self.id), self.resources.clock.now());
+        let (process, borrows) = (&self.resources.process, self.conn.flags.borrows);
+        let mut grant = process.grant_receive(received, borrows, global_id, now);
+        if grant == ReceiveGrant::Nothing {
+            process.wait_for_receive_budget(self.resources.core);
+            grant = process.grant_receive(received, borrows, global_id, now);
+        }
+        match grant {
+            ReceiveGrant::All => CONNECTION_BYTES_MAX,
+            ReceiveGrant::Exempt(bytes) => bytes,
+            ReceiveGrant::Borrowed => {
+                if let Some(upload) = self.conn.protocol.upload_timer_mut() {
+                    upload.on_read_over_budget(now);
+                }
+                CONNECTION_BYTES_MAX
+            }
+            ReceiveGrant::Nothing => {
+                if let Some(free_at) = process.upload_priority_free_at(global_id) {
+                    self.resources.next_wakeup.request_by(free_at);
+                }
+                0
+            }
+        }
+    }
+
+    /// Pauses input until the receive budget has capacity or the wait times out.
+    pub(in crate::engine) fn wait_for_receive_budget(&mut self) {
+        if let Some(upload) = self.conn.protocol.upload_timer_mut() {
+            upload.on_memory_wait(self.resources.clock.now(), self.resources.limits.body_time);
+        }
+        self.lists.add_starved(self.id, self.conn);
+    }
+
+    /// Records upload progress after decoding. `read` is the number of bytes just read from the socket.
+    pub(in crate::engine) fn record_upload_progress(&mut self, read: usize) {
+        let now = self.resources.clock.now();
+        match &mut self.conn.protocol {
+            ProtocolState::Http(protocol) => protocol.record_upload_progress(now),
+            ProtocolState::WebSocket(protocol) => protocol.record_upload_progress(now, self.resources.limits.body_time),
+            ProtocolState::EventStream(_) => {}
+        }
+        if self.conn.upload_timer().is_some_and(UploadTimer::is_over_budget) {
+            self.resources.process.extend_upload_priority(self.resources.global_id(self.id), read, now);
+        }
+    }
+
+    /// Updates the connection's share of the receive budget, and releases its priority if it no longer needs it.
+    pub(in crate::engine) fn update_receive_usage(&mut self) {
+        let keeps = self.conn.flags.parked && self.conn.flags.borrows;
+        let borrows = keeps || self.conn.upload_timer().is_some_and(UploadTimer::is_over_budget);
+        self.resources.set_receive_usage(self.conn, self.conn.held_bytes(), borrows);
+        if self.conn.received_bytes().is_none_or(|received| received < RECEIVE_BYTES_FREE) {
+            self.resources
+                .process
+                .release_upload_priority(self.resources.global_id(self.id), self.resources.clock.now());
+        }
+    }
+
+    /// Brings the connection's deadline forward to its upload's next check.
+    pub(in crate::engine) fn schedule_upload_check(&mut self) {
+        let deadline = self.conn.upload_timer().map(UploadTimer::deadline);
+        if let Some(deadline) = deadline.filter(|deadline| *deadline < self.conn.timers.deadline()) {
+            self.set_deadline(deadline);
+        }
+    }
+
+    /// Checks the timeouts of the current upload, if there is one.
+    pub(in crate::engine) fn check_upload(&mut self) -> Option<UploadStatus> {
+        let (now, process) = (self.resources.clock.now(), &self.resources.process);
+        let upload = self.conn.protocol.upload_timer_mut()?;
+        let must_give_back = upload.is_over_budget() && process.must_release_memory(self.resources.global_id(self.id));
+        let status = upload.check(now, process.has_receive_capacity(), must_give_back);
+        if status == UploadStatus::Good {
+            self.update_receive_usage();
+        } else if status == UploadStatus::NoRoom {
+            process.limit_warnings.record_limit_hit(ProcessLimit::Receiving, now);
+        }
+        Some(status)
+    }
+}

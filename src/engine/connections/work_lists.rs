@@ -1,0 +1,247 @@
+//! A core's work lists: the connections that need a read, a write or a notification.
+//!
+//! An entry may be stale, because its connection has been removed or has left the list.
+//!
+//! Invariants:
+//! - [`ListMembership`] keeps a connection from joining a list twice.
+//! - A connection with queued bytes is on a flush list, is on `lagging`, or is held by the write delay (`write_delay.rs`).
+//!
+//! [`ListMembership`]: crate::engine::connection::list_membership::ListMembership
+
+use std::collections::VecDeque;
+
+use crate::base::slab::Slab;
+use crate::engine::connection::list_membership::WorkList;
+use crate::engine::connection::{Connection, ProtocolState};
+use crate::engine::service::audience::Audience;
+use crate::engine::service::{ConnId, CoreId};
+
+/// A move that the service has asked for in this iteration.
+#[derive(Debug)]
+pub(in crate::engine) struct RequestedMove {
+    pub(in crate::engine) id: ConnId,
+    pub(in crate::engine) to: CoreId,
+    /// The WebSocket message that must be decoded again, as a frame. Empty for HTTP.
+    pub(super) frame: Vec<u8>,
+}
+
+/// A list of connections that wait to be written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FlushList {
+    Responses,
+    Consumers(Audience),
+}
+
+#[derive(Debug, Default)]
+pub(in crate::engine) struct WorkLists {
+    /// Connections whose input can be processed.
+    input: VecDeque<ConnId>,
+    /// Connections with input for a TLS handshake. These have a separate budget.
+    handshakes: VecDeque<ConnId>,
+    /// Connections that wait for the receive budget, oldest first.
+    starved: VecDeque<ConnId>,
+    /// Connections that continue on another core.
+    moves: VecDeque<RequestedMove>,
+    /// HTTP connections with queued output. These are written first.
+    answers: VecDeque<ConnId>,
+    /// SSE streams and WebSockets with queued output, by audience.
+    consumers: [VecDeque<ConnId>; Audience::ALL.len()],
+    /// Connections whose replay or response waits for the compression budget.
+    compressing: VecDeque<ConnId>,
+    /// Connections with queued output and a full socket.
+    lagging: Vec<ConnId>,
+    /// Connections whose write queue exceeds `Limits::large_queue_bytes`.
+    heavy: Vec<ConnId>,
+    /// Connections that need `Service::on_drained`.
+    drained: Vec<ConnId>,
+    /// Connections that need `Service::on_closing`.
+    closing: Vec<ConnId>,
+    /// Connections that have ended and must be removed.
+    ended: Vec<ConnId>,
+}
+
+impl WorkLists {
+    /// Returns whether there is work that no readiness event will announce.
+    pub(in crate::engine) fn has_work(&self) -> bool {
+        let has_output = !self.answers.is_empty() || self.consumers.iter().any(|list| !list.is_empty());
+        self.input_counts() != (0, 0) || has_output || !self.compressing.is_empty() || !self.closing.is_empty()
+    }
+
+    // ── input ──
+
+    /// Puts a connection on the input list if it has input that can be processed.
+    #[inline]
+    pub(super) fn schedule_input(&mut self, id: ConnId, conn: &mut Connection) {
+        if !conn.membership.contains(WorkList::Starved)
+            && conn.has_input()
+            && conn.accepts_input()
+            && conn.membership.join(WorkList::Input)
+        {
+            let list = if conn.socket.is_handshaking() { &mut self.handshakes } else { &mut self.input };
+            list.push_back(id);
+        }
+    }
+
+    /// Returns the next connection that has input for its TLS handshake.
+    pub(in crate::engine) fn next_handshake(&mut self) -> Option<ConnId> {
+        self.handshakes.pop_front()
+    }
+
+    /// Returns how many established connections have input, and how many handshakes.
+    pub(in crate::engine) fn input_counts(&self) -> (usize, usize) {
+        (self.input.len(), self.handshakes.len())
+    }
+
+    /// Pops the next connection with input. The caller clears its membership.
+    pub(in crate::engine) fn next_input(&mut self) -> Option<ConnId> {
+        self.input.pop_front()
+    }
+
+    pub(super) fn add_starved(&mut self, id: ConnId, conn: &mut Connection) {
+        conn.membership.join(WorkList::Starved);
+        self.starved.push_back(id);
+    }
+
+    /// Returns whether a connection may be waiting for the receive budget.
+    pub(in crate::engine) fn has_starved_connections(&self) -> bool {
+        !self.starved.is_empty()
+    }
+
+    pub(super) fn next_starved(&mut self) -> Option<ConnId> {
+        self.starved.pop_front()
+    }
+
+    pub(super) fn queue_move(&mut self, request: RequestedMove) {
+        self.moves.push_back(request);
+    }
+
+    pub(in crate::engine) fn next_move(&mut self) -> Option<RequestedMove> {
+        self.moves.pop_front()
+    }
+
+    // ── output ──
+
+    /// Puts a connection on its flush list, unless its socket is full.
+    #[inline]
+    pub(super) fn schedule_flush(&mut self, id: ConnId, conn: &mut Connection) {
+        if conn.flags.writable && conn.membership.join(WorkList::Flush) {
+            match conn.protocol {
+                ProtocolState::Http(_) => self.answers.push_back(id),
+                ProtocolState::WebSocket(_) | ProtocolState::EventStream(_) => {
+                    self.consumers[conn.audience as usize].push_back(id)
+                }
+            }
+        }
+    }
+
+    /// Returns how many HTTP connections and how many consumers of each audience wait for a flush.
+    pub(super) fn flush_counts(&self) -> (usize, [usize; Audience::ALL.len()]) {
+        (self.answers.len(), self.consumers.each_ref().map(VecDeque::len))
+    }
+
+    /// Pops the next connection to write. The caller clears its membership.
+    pub(super) fn next_flush(&mut self, list: FlushList) -> Option<ConnId> {
+        match list {
+            FlushList::Responses => self.answers.pop_front(),
+            FlushList::Consumers(audience) => self.consumers[audience as usize].pop_front(),
+        }
+    }
+
+    /// Puts a connection that has left its flush list on the list of those that wait for the compressor.
+    pub(super) fn wait_for_compressor(&mut self, id: ConnId, conn: &mut Connection) {
+        if conn.membership.join(WorkList::Flush) {
+            self.compressing.push_back(id);
+        }
+    }
+
+    /// Returns the connection that has waited longest for the compressor.
+    pub(super) fn next_awaiting_compressor(&mut self) -> Option<ConnId> {
+        self.compressing.pop_front()
+    }
+
+    pub(super) fn add_lagging(&mut self, id: ConnId, conn: &mut Connection) {
+        if conn.membership.join(WorkList::Lagging) {
+            self.lagging.push(id);
+        }
+    }
+
+    /// Returns the length of the lagging list, including stale entries.
+    pub(super) const fn lagging_count(&self) -> usize {
+        self.lagging.len()
+    }
+
+    pub(super) fn retain_lagging(
+        &mut self,
+        all: &mut Slab<ConnId, Connection>,
+        lags: impl FnMut(&mut Connection) -> bool,
+    ) {
+        retain_on_list(&mut self.lagging, WorkList::Lagging, all, lags);
+    }
+
+    /// Returns the connections on all flush lists.
+    pub(super) fn awaiting_flush(&self) -> impl Iterator<Item = &ConnId> {
+        self.answers.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
+    }
+
+    /// Returns the consumers that may have a backlog.
+    pub(super) fn backlog_candidates(&self) -> impl Iterator<Item = &ConnId> {
+        self.lagging.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
+    }
+
+    #[cold]
+    pub(super) fn add_with_large_queue(&mut self, id: ConnId, conn: &mut Connection) {
+        if conn.membership.join(WorkList::Heavy) {
+            self.heavy.push(id);
+        }
+    }
+
+    pub(super) fn retain_with_large_queue(
+        &mut self,
+        all: &mut Slab<ConnId, Connection>,
+        is_heavy: impl FnMut(&mut Connection) -> bool,
+    ) {
+        retain_on_list(&mut self.heavy, WorkList::Heavy, all, is_heavy);
+    }
+
+    // ── notifications for the service ──
+
+    pub(super) fn add_drained(&mut self, id: ConnId) {
+        self.drained.push(id);
+    }
+
+    pub(in crate::engine) fn take_drained(&mut self) -> Vec<ConnId> {
+        std::mem::take(&mut self.drained)
+    }
+
+    pub(super) fn add_closing(&mut self, id: ConnId) {
+        self.closing.push(id);
+    }
+
+    pub(in crate::engine) fn next_closing(&mut self) -> Option<ConnId> {
+        self.closing.pop()
+    }
+
+    pub(super) fn add_ended(&mut self, id: ConnId) {
+        self.ended.push(id);
+    }
+
+    pub(in crate::engine) fn next_ended(&mut self) -> Option<ConnId> {
+        self.ended.pop()
+    }
+}
+
+fn retain_on_list(
+    ids: &mut Vec<ConnId>,
+    list: WorkList,
+    connections: &mut Slab<ConnId, Connection>,
+    mut keep: impl FnMut(&mut Connection) -> bool,
+) {
+    ids.retain(|id| {
+        let Some(conn) = connections.get_mut(*id) else { return false };
+        let stays = keep(conn);
+        if !stays {
+            conn.membership.leave(list);
+        }
+        stays
+    });
+}

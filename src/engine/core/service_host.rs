@@ -1,0 +1,328 @@
+//! Holds a core's service and its context, and makes all calls into the service.
+//!
+//! Invariants:
+//! - The service is never called in the middle of a change to a connection. Notifications are queued on lists and
+//!   delivered afterwards.
+//! - [`Service::on_turn`] runs after any other callback and before the core sleeps, except after `on_goodbye`.
+
+mod feed;
+mod timeouts;
+
+use std::time::Duration;
+
+use tracing::debug;
+
+use crate::base::time::Now;
+use crate::engine::connection::ProtocolState;
+use crate::engine::connection::upload_timer::UploadStatus;
+use crate::engine::connections::ConnectionMut;
+use crate::engine::connections::outbox::Context;
+use crate::engine::core::close_queue::CloseQueue;
+use crate::engine::limit_warnings::ProcessLimit;
+use crate::engine::mailbox::LaneItem;
+use crate::engine::service::{
+    ClientIdentity, ConnId, CoreId, DisconnectRecord, Ending, HttpError, LateInput, Outbox, Service, WebSocketClose,
+    Work,
+};
+
+/// The released log target, which log filters may name.
+const LOG_TARGET: &str = "aep_relay::engine::core::hosted";
+
+/// The ingest messages processed per iteration. Fan-out messages have no such limit, because they free capacity.
+const INGEST_MESSAGES_MAX: usize = 512;
+
+#[derive(Debug)]
+pub(super) struct ServiceHost<S: Service> {
+    service: S,
+    context: Context<S::Mail>,
+    /// The last result of `on_turn`, or [`Work::Left`] if the service has been called since.
+    work: Work,
+    ends: LaneEnds,
+    closing: CloseQueue,
+}
+
+/// How many cores have ended each lane. End markers can arrive before this core has seen the shutdown request.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct LaneEnds {
+    pub(super) ingest: usize,
+    pub(super) fanout: usize,
+}
+
+impl<S: Service> ServiceHost<S> {
+    pub(super) fn new(service: S, context: Context<S::Mail>) -> Self {
+        Self { service, context, work: Work::Idle, ends: LaneEnds::default(), closing: CloseQueue::default() }
+    }
+
+    pub(super) const fn service(&self) -> &S {
+        &self.service
+    }
+
+    pub(super) const fn context(&self) -> &Context<S::Mail> {
+        &self.context
+    }
+
+    pub(super) const fn context_mut(&mut self) -> &mut Context<S::Mail> {
+        &mut self.context
+    }
+
+    pub(super) const fn now(&self) -> Now {
+        self.context.resources.clock.now()
+    }
+
+    pub(super) fn find_connection(&mut self, id: ConnId) -> Option<ConnectionMut<'_>> {
+        self.context.connections.find(id, &mut self.context.resources)
+    }
+
+    /// Calls the service, and keeps the core awake until the next `on_turn`.
+    pub(super) fn call_service<R>(&mut self, call: impl FnOnce(&mut S, &mut Context<S::Mail>) -> R) -> R {
+        self.work = Work::Left;
+        call(&mut self.service, &mut self.context)
+    }
+
+    /// Applies reloaded settings to the service and the engine.
+    pub(super) fn reload(&mut self) {
+        if let Some(limits) = self.call_service(|service, _| service.on_reload()) {
+            self.context.resources.limits = limits;
+        }
+        self.context.resources.core_settings = self.service.extra_limits();
+        self.context.resources.delays_writes = !self.context.resources.core_settings.write_delay.is_zero();
+    }
+
+    /// Returns whether to pass `input` to the service. This is always true outside a shutdown.
+    pub(super) fn should_pass_to_service(&self, input: LateInput<'_>) -> bool {
+        let resources = &self.context.resources;
+        !resources.draining || (resources.hears_late && self.service.hears_late(input))
+    }
+
+    pub(super) fn stop_service(self) {
+        self.service.on_end();
+    }
+
+    /// Makes the service send its next batch of closing messages.
+    pub(super) fn send_closing_messages(&mut self) -> Work {
+        self.service.on_goodbye(&mut self.context)
+    }
+
+    // ── refusals ──
+
+    /// Sends an error response and closes the connection.
+    pub(super) fn reject_request(&mut self, id: ConnId, fault: HttpError) {
+        self.reject_with_response(id, fault, None);
+    }
+
+    /// Refuses a request like [`ServiceHost::reject_request`], with `response` instead of the service's usual one.
+    pub(super) fn reject_with_response(
+        &mut self,
+        id: ConnId,
+        fault: HttpError,
+        response: Option<crate::engine::service::Response>,
+    ) {
+        let Some(mut conn) = self.context.connections.find(id, &mut self.context.resources) else { return };
+        if conn.socket.is_handshaking() {
+            // No response can be sent before the TLS handshake is complete.
+            conn.close_immediately(close_reason_for_error(fault));
+            return self.context.resources.metrics.tls_handshake_failures.increment();
+        }
+        let ProtocolState::Http(protocol) = &mut conn.protocol else { return };
+        protocol.prepare_error_response();
+        if !protocol.has_response_metadata() {
+            protocol.set_response_metadata(self.service.terms(None), None);
+        }
+        let response = response.unwrap_or_else(|| self.service.refusal(fault, protocol.is_dispatched().then_some(id)));
+        conn.respond(&response, close_reason_for_error(fault));
+    }
+
+    /// Logs the cause if `input` is being refused because it starts with an unexpected PROXY protocol header.
+    #[cold]
+    pub(super) fn log_unexpected_proxy_header(&self, id: ConnId, input: &[u8]) {
+        let peer = || self.context.connections.get(id)?.socket.peer();
+        self.context.resources.process.proxy.log_unexpected_header(input, peer, self.now());
+    }
+
+    /// Rejects a connection because the relay is at its connection limit.
+    pub(super) fn reject_busy(&mut self, id: ConnId) {
+        self.context.resources.metrics.refused.increment();
+        self.reject_request(id, HttpError::Busy);
+    }
+
+    /// Enforces the timeouts of a connection's upload. Returns whether the upload was rejected.
+    pub(super) fn check_upload(&mut self, id: ConnId) -> bool {
+        let Some(mut conn) = self.find_connection(id) else { return false };
+        let (fault, close, ending) = match conn.check_upload() {
+            None | Some(UploadStatus::Good) => return false,
+            Some(UploadStatus::TooSlow) => {
+                let reason = "AEP_BODY_TIME: timed out while receiving the message";
+                (HttpError::Timeout, WebSocketClose { code: 1008, reason }, Ending::Timeout)
+            }
+            Some(UploadStatus::NoRoom) => {
+                let reason = "AEP_RECEIVE_BYTES: receive buffers are full; reconnect and resend the message";
+                (HttpError::NoRoom, WebSocketClose { code: 1013, reason }, Ending::Refused)
+            }
+        };
+        debug!(
+            target: LOG_TARGET,
+            slot = id.slot,
+            ?fault,
+            "rejected a request body or message: the sender is too slow or the receive buffers are full"
+        );
+        if matches!(conn.protocol, ProtocolState::Http(_)) {
+            self.reject_request(id, fault);
+        } else {
+            conn.close_websocket(close, ending);
+        }
+        true
+    }
+
+    // ── notifications ──
+
+    /// Notifies the service of closing connections, and removes those that have ended.
+    pub(super) fn remove_ended(&mut self) {
+        while let Some(cut) = self.context.resources.cuts.pop() {
+            let cut = DisconnectRecord { who: self.service.who(cut.conn), ..cut };
+            self.context.resources.log.log_disconnect(self.context.resources.core, cut);
+        }
+        // A callback may close further connections.
+        loop {
+            while let Some(id) = self.context.connections.work_lists_mut().next_closing() {
+                self.call_service(|service, context| service.on_closing(context, id));
+            }
+            let Some(id) = self.context.connections.work_lists_mut().next_ended() else { break };
+            let resources = &mut self.context.resources;
+            let who = if resources.log.will_log(id) { self.service.who(id) } else { ClientIdentity::default() };
+            let Some(conn) = self.context.connections.remove(id, resources) else { continue };
+            let ending = conn.close_state.reason().unwrap_or(Ending::Peer);
+            if conn.flags.counted {
+                resources.metrics.connections.lower(conn.kind());
+            }
+            resources.metrics.endings.increment(ending);
+            resources.log.log_closed(resources.core, id, &conn, ending, &who);
+            if conn.flags.counted {
+                self.closing.push(conn.socket, resources);
+            } else {
+                conn.socket.close();
+            }
+            if conn.flags.known {
+                self.call_service(|service, context| service.on_gone(context, id, ending));
+            }
+        }
+    }
+
+    /// Closes the next sockets of removed connections. Called once per iteration.
+    pub(super) fn close_sockets(&mut self) {
+        self.closing.end_iteration(&self.context.resources);
+    }
+
+    pub(super) fn has_sockets_to_close(&self) -> bool {
+        !self.closing.is_empty()
+    }
+
+    /// Notifies the service of write queues that have become empty.
+    pub(super) fn notify_drained(&mut self) {
+        for id in self.context.connections.work_lists_mut().take_drained() {
+            if self.context.connections.get(id).is_some_and(|conn| conn.accepts_pushes()) {
+                self.call_service(|service, context| service.on_drained(context, id));
+            }
+        }
+    }
+
+    /// While the backlogs exceed their total limit, disconnects the consumer with the costliest one, if it is on this
+    /// core.
+    pub(super) fn enforce_backlog_limit(&mut self) {
+        while self.context.resources.process.is_backlog_over_limit() {
+            let costliest = self.context.connections.costliest_backlog(self.now());
+            let resources = &self.context.resources;
+            let cost = costliest.map_or(0, |backlog| backlog.cost);
+            // A core without backlogs must publish that too.
+            let is_costliest = resources.process.has_costliest_backlog(resources.core, cost);
+            let Some(backlog) = costliest.filter(|_| is_costliest) else { return };
+            self.disconnect_for_memory(backlog.conn);
+            if let Some(mut conn) =
+                self.find_connection(backlog.conn).filter(|conn| conn.queue.backlog_bytes() == backlog.bytes)
+            {
+                // The backlog is one partly sent message, which only ending the connection can free.
+                conn.close_immediately(Ending::SlowConsumer);
+                self.remove_ended();
+            }
+        }
+    }
+
+    /// Brings the delivery blocks within their limit, and disconnects consumers whenever that overfills the backlogs.
+    pub(super) fn reclaim_blocks(&mut self) {
+        while !self.context.connections.reclaim_blocks(&mut self.context.resources) {
+            self.enforce_backlog_limit();
+            if self.context.resources.process.is_backlog_over_limit() {
+                // Another core has the costliest backlog, and has been woken.
+                return self.context.resources.next_wakeup.request_by(self.now().after(Duration::from_millis(1)));
+            }
+        }
+    }
+
+    /// Measures the sockets' kernel memory, and ends the stalled connections that hold too much of it.
+    pub(super) fn reset_stalled_sockets(&mut self) {
+        for id in self.context.connections.scan_sockets(&mut self.context.resources) {
+            self.disconnect_for_memory(id);
+            if let Some(mut conn) = self.find_connection(id) {
+                conn.close_immediately(Ending::SlowConsumer);
+            }
+        }
+    }
+
+    /// Disconnects a slow consumer because all of them together hold too much memory.
+    fn disconnect_for_memory(&mut self, id: ConnId) {
+        self.context.resources.process.limit_warnings.record_limit_hit(ProcessLimit::Backlog, self.now());
+        self.call_service(|service, context| service.on_overflow(context, id));
+        // If the service did not disconnect the consumer, it gets no closing message.
+        self.context.cut(id, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
+    }
+
+    // ── messages and work ──
+
+    /// Sends batched messages, delivers incoming ones, and runs the service's queued work.
+    pub(super) fn exchange_mail(&mut self) {
+        self.context.mailbox.dispatch();
+        // Batches that arrive from now on wait for the next iteration, so that a fast sender cannot monopolize this
+        // core.
+        let mut batches = self.context.mailbox.fanout_batch_count();
+        while let Some(item) = self.context.mailbox.next_fanout(&mut batches) {
+            match item {
+                LaneItem::Mail(from, mail) => self.deliver_mail(from, mail),
+                LaneItem::End => self.ends.fanout += 1,
+            }
+        }
+        for _ in 0..INGEST_MESSAGES_MAX {
+            match self.context.mailbox.next_ingest() {
+                Some(LaneItem::Mail(from, mail)) => self.deliver_mail(from, mail),
+                Some(LaneItem::End) => self.ends.ingest += 1,
+                None => break,
+            }
+        }
+        self.work = self.service.on_turn(&mut self.context);
+        self.context.mailbox.dispatch();
+    }
+
+    fn deliver_mail(&mut self, from: CoreId, mail: S::Mail) {
+        self.service.on_mail(&mut self.context, from, mail);
+    }
+
+    pub(super) const fn pending_work(&self) -> Work {
+        self.work
+    }
+
+    pub(super) const fn lane_ends(&self) -> LaneEnds {
+        self.ends
+    }
+}
+
+const fn close_reason_for_error(fault: HttpError) -> Ending {
+    match fault {
+        HttpError::Timeout => Ending::Timeout,
+        HttpError::Busy | HttpError::NoRoom => Ending::Refused,
+        HttpError::Draining => Ending::Drain,
+        HttpError::BodyTooLarge(_) | HttpError::Expectation => Ending::Complete,
+        HttpError::Malformed(_)
+        | HttpError::Version
+        | HttpError::UriTooLong
+        | HttpError::HeadTooLarge
+        | HttpError::TooManyFields => Ending::ProtocolError,
+    }
+}

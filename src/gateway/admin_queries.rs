@@ -1,0 +1,268 @@
+//! Answers the admin listener's queries about a core's connections and sessions, and disconnects clients on request.
+//!
+//! The admin thread sends an [`AdminQuery`] through the core's channel and wakes the core. The core answers one query per
+//! event loop iteration, by calling the query's `reply`.
+//!
+//! Invariants: the core keeps no state between queries. [`QUERY_BUDGET`] limits the work of a query for connections or
+//! sessions. Only a connection list can be continued with another query.
+
+use std::fmt;
+
+use super::guard::ClientGuard;
+use crate::base::time::whole_ms;
+use crate::engine::service::{
+    ClientIdentity, ConnId, ConnName, ConnectionFacts, ConnectionKind, CoreId, DisconnectRecord, Outbox, Post, Survey,
+};
+pub use crate::gateway::compat::admin_queries::*;
+use crate::protocol::moment::{format_rfc3339, unix_millis};
+use crate::protocol::principal::TokenLapse;
+use crate::wire::json::{self, Kind, ObjectWriter, Value};
+
+/// The work budget of one query. Each connection slot costs 1, and each connection entry that is built costs
+/// [`ENTRY_COST`] more. A session list examines at most this many sessions.
+const QUERY_BUDGET: usize = 4096;
+const ENTRY_COST: usize = 8;
+
+/// An admin query to one core.
+pub struct AdminQuery {
+    /// The subject of the query.
+    pub about: QuerySubject,
+    /// Receives the result, on the core's thread.
+    pub reply: Box<dyn FnOnce(QueryResult) + Send>,
+}
+
+/// The subject of an admin query.
+#[derive(Debug, Clone)]
+pub enum QuerySubject {
+    /// Lists connections.
+    Connections {
+        /// The filter.
+        which: ConnectionFilter,
+        /// The first slot to examine.
+        from: u32,
+        /// The maximum number of rows.
+        limit: usize,
+        /// Whether to disconnect the listed connections.
+        end: bool,
+    },
+    /// Describes the named session in full.
+    Session(String),
+    /// Lists the most recently written sessions.
+    Sessions {
+        /// Text that a session's name must contain.
+        text: Option<String>,
+        /// The maximum number of rows.
+        limit: usize,
+    },
+    /// Lists recent forced disconnects.
+    Cuts {
+        /// Text to search for in the entries.
+        text: Option<String>,
+        /// The maximum number of rows.
+        limit: usize,
+    },
+}
+
+/// A connection filter. The default matches all connections.
+#[derive(Debug, Clone, Default)]
+pub struct ConnectionFilter {
+    /// Selects one connection.
+    pub only: Option<ConnId>,
+    /// Selects one kind of connection.
+    pub kind: Option<ConnectionKind>,
+    /// The sort key. Connections for which it is zero are excluded.
+    pub most: Option<ConnectionSortKey>,
+    /// Text to search for, such as an address, an agent or a session name.
+    pub text: Option<String>,
+}
+
+/// A sort key for connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionSortKey {
+    /// Bytes in the write queue.
+    Queue,
+    /// How long the write queue has been continuously non-empty.
+    Lag,
+    /// Bytes sent.
+    Out,
+}
+
+/// A core's result for an [`AdminQuery`].
+#[derive(Debug, Default)]
+pub struct QueryResult {
+    /// Connections in slot order, or sessions or disconnects with the newest first.
+    pub rows: Vec<QueryRow>,
+    /// The slot at which to continue, if there may be more rows.
+    pub next: Option<u32>,
+}
+
+/// One connection, session or disconnect in a [`QueryResult`].
+#[derive(Debug)]
+pub struct QueryRow {
+    /// The key for merging the cores' rows, highest first: the [`ConnectionSortKey`], or the recency of the write or disconnect.
+    pub rank: u64,
+    /// The row as a JSON object.
+    pub json: Vec<u8>,
+}
+
+impl fmt::Debug for AdminQuery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inquiry").field("about", &self.about).finish_non_exhaustive()
+    }
+}
+
+impl ConnectionFilter {
+    fn includes(&self, conn: ConnId, facts: &ConnectionFacts) -> bool {
+        self.only.is_none_or(|only| only == conn)
+            && self.kind.is_none_or(|kind| kind == facts.kind)
+            && self.most.is_none_or(|ranking| ranking.sort_value(facts) > 0)
+    }
+}
+
+impl ConnectionSortKey {
+    fn sort_value(self, facts: &ConnectionFacts) -> u64 {
+        match self {
+            Self::Queue => facts.queued_bytes as u64,
+            Self::Lag if facts.queued_bytes == 0 => 0,
+            Self::Lag => whole_ms(facts.lag).max(1),
+            Self::Out => facts.bytes_out,
+        }
+    }
+}
+
+/// Checks whether a JSON entry matches the search text, if there is one.
+///
+/// Plain text matches only string values: every entry has the same keys, so a search for `age` would otherwise select
+/// every connection. Text with a double quote, such as `"agent":"coder"`, matches anywhere in the JSON.
+fn matches_search(entry: &[u8], text: Option<&String>) -> bool {
+    text.is_none_or(|text| {
+        memchr::memmem::find(entry, text.as_bytes()).is_some()
+            && (text.contains('"') || json::scan(entry).is_ok_and(|entry| has_string_containing(entry.root, text)))
+    })
+}
+
+fn has_string_containing(value: Value<'_>, text: &str) -> bool {
+    match value.kind {
+        Kind::Object => value.members().any(|member| has_string_containing(member.value, text)),
+        Kind::Array => value.elements().any(|element| has_string_containing(element, text)),
+        _ => value.raw_string().is_some_and(|string| string.contains(text)),
+    }
+}
+
+/// Inspects and closes the protocols' connections and sessions; see [`Protocol`](crate::protocol::Protocol).
+pub(super) trait Inspectable<M> {
+    fn write_health(&self, members: &mut ObjectWriter);
+    fn client_identity(&self, conn: ConnId) -> ClientIdentity;
+    fn describe_connection(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool);
+    fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
+    fn describe_session(&self, name: &str) -> Option<Vec<u8>>;
+    /// Ends a connection whose scoped token has lapsed.
+    fn end_access(&mut self, out: &mut dyn Post<M>, conn: ConnId, lapse: TokenLapse);
+    /// Closes a connection as a graceful shutdown would.
+    fn close_gracefully(&mut self, out: &mut dyn Post<M>, conn: ConnId);
+}
+
+/// Answers an admin query.
+pub(super) fn run_admin_query<M>(
+    watched: &mut dyn Inspectable<M>,
+    guard: Option<&ClientGuard>,
+    out: &mut dyn Post<M>,
+    about: QuerySubject,
+) -> QueryResult {
+    match about {
+        QuerySubject::Connections { which, from, limit, end } => {
+            let (report, found) = list_connections(watched, guard, out.out(), &which, from, limit);
+            if end {
+                found.into_iter().for_each(|conn| watched.close_gracefully(out, conn));
+            }
+            report
+        }
+        QuerySubject::Session(name) => {
+            let row = watched.describe_session(&name).map(|json| QueryRow { rank: 0, json });
+            QueryResult { rows: row.into_iter().collect(), next: None }
+        }
+        QuerySubject::Sessions { text, limit } => {
+            let mut rows = Vec::new();
+            watched.visit_sessions(QUERY_BUDGET, &mut |rank, name, json| {
+                if text.as_ref().is_none_or(|text| name.contains(text)) {
+                    rows.push(QueryRow { rank, json });
+                }
+                rows.len() < limit
+            });
+            QueryResult { rows, next: None }
+        }
+        QuerySubject::Cuts { text, limit } => {
+            let out = out.out();
+            let cuts = out.survey().into_iter().flat_map(|survey| survey.cuts().iter().rev());
+            let rows = cuts.map(|cut| QueryRow { rank: unix_millis(cut.at), json: disconnect_entry(cut, out.core()) });
+            let rows = rows.filter(|row| matches_search(&row.json, text.as_ref())).take(limit);
+            QueryResult { rows: rows.collect(), next: None }
+        }
+    }
+}
+
+fn disconnect_entry(cut: &DisconnectRecord, core: CoreId) -> Vec<u8> {
+    let mut members = ObjectWriter::with_capacity(384);
+    members.string("id", &ConnName(core, cut.conn).to_string());
+    members.string("at", &format_rfc3339(unix_millis(cut.at)));
+    members.string("reason", cut.ending.word());
+    members.string("kind", cut.kind.word());
+    members.optional("address", cut.peer.map(|peer| peer.to_string()).as_deref());
+    members.optional("agent", cut.who.agent.as_deref());
+    members.optional("filter", cut.who.filter.as_deref());
+    members.number("queue_bytes", cut.queued_bytes as u64);
+    members.number("lag_ms", whole_ms(cut.lag));
+    members.number("quiet_ms", whole_ms(cut.quiet));
+    members.finish()
+}
+
+fn list_connections<M>(
+    watched: &dyn Inspectable<M>,
+    guard: Option<&ClientGuard>,
+    out: &dyn Outbox,
+    which: &ConnectionFilter,
+    from: u32,
+    limit: usize,
+) -> (QueryResult, Vec<ConnId>) {
+    let (mut report, mut found) = (QueryResult::default(), Vec::new());
+    let Some(survey) = out.survey() else { return (report, found) };
+    let mut budget = QUERY_BUDGET;
+    for slot in from..survey.slots() {
+        if budget == 0 || report.rows.len() >= limit {
+            report.next = Some(slot);
+            break;
+        }
+        budget -= 1;
+        let Some(conn) = survey.in_slot(slot) else { continue };
+        let Some(facts) = survey.facts(conn).filter(|facts| which.includes(conn, facts)) else { continue };
+        budget = budget.saturating_sub(ENTRY_COST);
+        let mut members = ObjectWriter::with_capacity(384);
+        members.string("id", &ConnName(out.core(), conn).to_string());
+        write_connection_details(&mut members, survey, conn, &facts);
+        members.optional("principal", guard.and_then(|guard| guard.principal(conn)));
+        let who = watched.client_identity(conn);
+        members.optional("agent", who.agent.as_deref());
+        members.optional("filter", who.filter.as_deref());
+        watched.describe_connection(conn, &mut members, which.only.is_some());
+        let json = members.finish();
+        if matches_search(&json, which.text.as_ref()) {
+            report.rows.push(QueryRow { rank: which.most.map_or(0, |ranking| ranking.sort_value(&facts)), json });
+            found.push(conn);
+        }
+    }
+    (report, found)
+}
+
+fn write_connection_details(members: &mut ObjectWriter, survey: &dyn Survey, conn: ConnId, facts: &ConnectionFacts) {
+    members.string("kind", facts.kind.word());
+    let (peer, request) = survey.came_from(conn);
+    members.optional("address", peer.as_deref());
+    members.optional("request", request);
+    members.number("age_s", facts.age.as_secs());
+    members.number("bytes_in", facts.bytes_in);
+    members.number("bytes_out", facts.bytes_out);
+    members.number("queue_bytes", facts.queued_bytes as u64);
+    members.number("backlog_bytes", facts.backlog_bytes as u64);
+    members.number("lag_ms", whole_ms(facts.lag));
+    members.number("quiet_ms", whole_ms(facts.quiet));
+}

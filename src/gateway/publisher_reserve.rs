@@ -1,0 +1,50 @@
+//! Admits publishers beyond the connection limit, so that consumers who fill the relay do not lock agents out.
+//!
+//! A publisher is a client whose token may publish, which includes the session transport's workers. The activity relay
+//! closes such a WebSocket if its hello has the role `consumer`.
+
+use super::{Gateway, routes};
+use crate::engine::service::{ConnId, HttpError, Outbox, Response};
+use crate::ops::metrics::{Endpoint, RouteLabel};
+use crate::protocol::principal::{Principal, TenantGrant};
+use crate::protocol::{Protocol, refusal};
+use crate::relay::filter::grants::ActivityGrants;
+use crate::wire::http1::RequestHead;
+use crate::wire::url::Target;
+
+impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
+    /// Returns whether publishers need this route, and the relay has tokens by which to recognize them.
+    pub(super) fn may_use_reserve(&self, head: &RequestHead<'_>) -> bool {
+        let is_needed = match self.metric_label(head) {
+            Some(Endpoint::Events | Endpoint::Socket | Endpoint::Discovery | Endpoint::SessionEvents) => true,
+            // A publisher reads a session's last position from `/history`.
+            Some(_) => routes::route_label(Target::parse(head.target).path) == Some(RouteLabel::History),
+            None => false,
+        };
+        is_needed && self.config.access.control_enabled()
+    }
+
+    /// Admits a request from the reserve if its client is a publisher. Returns whether it did.
+    pub(super) fn admit_publisher(
+        &self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        head: &RequestHead<'_>,
+        principal: Option<&Principal>,
+    ) -> bool {
+        let is_publisher = match (principal, self.metric_label(head)) {
+            (None, _) => self.is_authorized(head, Target::parse(head.target)),
+            (Some(principal), Some(Endpoint::SessionEvents)) => principal.tenants != TenantGrant::NONE,
+            (Some(principal), _) => !ActivityGrants::for_principal(principal).publish.is_empty(),
+        };
+        // A token that leaks streams or WebSockets must leave room for other tokens.
+        let held = principal.map_or(0, |principal| principal.usage.connections_in_reserve());
+        is_publisher && out.admit_above_limit(conn, held as usize)
+    }
+}
+
+/// Counts a refused connection, and returns its response.
+pub(super) fn reject_connection(out: &dyn Outbox) -> Response {
+    out.count_refused();
+    refusal::http_error_response(HttpError::Busy)
+}

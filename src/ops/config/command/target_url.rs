@@ -1,0 +1,65 @@
+//! Chooses the relay that a client or operator command connects to.
+//!
+//! The order is that of every setting: a flag (`--url` or `--port`), the URL variable, the configuration file, the
+//! default. The server's address variables are not read, because Kubernetes sets `AEP_PORT` for its own purposes.
+
+use super::CliCommand;
+use super::scope::SettingScope;
+use crate::base::listen_address::ListenAddress;
+use crate::ops::config::setting::{ConfigError, Settings, Source};
+use crate::ops::config::{PORT_DEFAULT, admin, listen_address};
+use crate::ops::relay_url::RelayUrl;
+
+/// Replaces the command's URL if `settings` name an address with a higher precedence than `url_source`.
+pub(in crate::ops::config) fn apply_configured_url(
+    mut command: CliCommand,
+    url_source: Option<Source>,
+    settings: &Settings<'_>,
+) -> Result<CliCommand, ConfigError> {
+    let (url, scope) = match &mut command {
+        CliCommand::Client(command) => (&mut command.url, SettingScope::Client),
+        CliCommand::Operator(command) => (&mut command.url, SettingScope::Operator),
+        _ => return Ok(command),
+    };
+    resolve_url(url, scope, url_source, settings)?;
+    Ok(command)
+}
+
+/// Replaces `url` if the address settings of `scope` have a higher precedence than `url_source`.
+pub(in crate::ops::config) fn resolve_url(
+    url: &mut RelayUrl,
+    scope: SettingScope,
+    url_source: Option<Source>,
+    settings: &Settings<'_>,
+) -> Result<(), ConfigError> {
+    let given: Vec<_> = scope.address_settings().iter().filter_map(|name| settings.find(name)).collect();
+    let flags: Vec<&str> = given.iter().filter(|of| of.source == Source::Flag).map(|of| of.name.as_str()).collect();
+    let conflict = |one, other| {
+        ConfigError::new(format!("{one} and {other} both name the relay to connect to; remove one of them"))
+    };
+    match (flags.as_slice(), url_source) {
+        ([flag, ..], Some(Source::Flag)) => return Err(conflict(flag, "the URL")),
+        ([flag, .., "--listen"], _) => return Err(conflict(flag, "--listen")),
+        ([], _) if url_source.is_some() || given.is_empty() => return Ok(()),
+        _ => {}
+    }
+    let address = if scope == SettingScope::Operator {
+        admin::resolve_address(settings)?
+    } else {
+        let (socket, host) = listen_address(settings)?;
+        // `--host` and `--port` override a socket that the file names.
+        match socket.filter(|_| matches!(flags.as_slice(), [] | ["--listen"])) {
+            Some(path) => Some(ListenAddress::Unix(path)),
+            None => Some(ListenAddress::Inet((host.ip(), settings.read_port("port", PORT_DEFAULT)?).into())),
+        }
+    };
+    if let Some(address) = address {
+        let tls = if scope == SettingScope::Operator {
+            settings.read_switch("admin-tls", false)?
+        } else {
+            settings.find("tls-cert").is_some()
+        };
+        *url = RelayUrl::from_listen_address(&address.for_connecting().to_string()).with_tls(tls);
+    }
+    Ok(())
+}

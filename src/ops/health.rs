@@ -1,0 +1,230 @@
+//! The relay's liveness and readiness, and the watchdog that detects stuck cores.
+//!
+//! A core is stuck if it starts no event-loop iteration for [`STUCK_AFTER_CHECKS`] checks, although each check wakes
+//! it. The state clears when the core runs again. This module only reports it.
+
+pub use crate::ops::compat::health::*;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+const STUCK_AFTER_CHECKS: u32 = 5;
+
+/// The relay's lifecycle phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LifePhase {
+    /// Its port is not open yet.
+    Starting,
+    /// It is serving clients.
+    Serving,
+    /// It is shutting down.
+    Draining,
+}
+
+impl LifePhase {
+    /// Returns the phase's name.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Serving => "serving",
+            Self::Draining => "draining",
+        }
+    }
+}
+
+/// The relay's health, shared between threads.
+#[derive(Debug)]
+pub struct RelayHealth {
+    phase: AtomicU8,
+    /// False while an operator has marked the relay as not ready.
+    wanted: AtomicBool,
+    /// Whether JWTs are configured, but no issuer has a key.
+    lacks_keys: AtomicBool,
+    /// One bit per stuck core.
+    hanging: AtomicU64,
+    /// `None` unless the relay is part of a cluster.
+    cluster: Mutex<Option<ClusterStatus>>,
+    /// `None` unless the relay competes for a lease.
+    lease: Mutex<Option<LeaseStatus>>,
+}
+
+/// The store's lease as this relay last saw it.
+#[derive(Debug, Clone, serde::Serialize)]
+pub(crate) struct LeaseStatus {
+    pub store: String,
+    /// `active` or `standby`.
+    pub role: &'static str,
+    /// How often the lease has been taken.
+    pub term: u64,
+    /// The address of the relay that holds the lease.
+    pub holder: Option<String>,
+    pub remaining_ms: u64,
+    /// Why the last check failed.
+    pub error: Option<String>,
+}
+
+/// The cluster as this relay sees it.
+#[derive(Debug, Clone, Default, serde::Serialize)]
+pub(crate) struct ClusterStatus {
+    /// Whether this relay is connected to NATS and up to date.
+    pub ready: bool,
+    pub members: Vec<MemberStatus>,
+}
+
+/// One relay of the cluster.
+#[derive(Debug, Clone, serde::Serialize)]
+pub(crate) struct MemberStatus {
+    /// Identifies the process.
+    pub instance: String,
+    /// `AEP_RELAY_ID`
+    pub id: String,
+    /// Whether this is the relay that reports.
+    pub local: bool,
+    /// The time between this member writing a record to the NATS stream and reading it back.
+    pub lag_ms: u64,
+}
+
+impl Default for RelayHealth {
+    fn default() -> Self {
+        Self {
+            phase: AtomicU8::new(0),
+            wanted: AtomicBool::new(true),
+            lacks_keys: AtomicBool::new(false),
+            hanging: AtomicU64::new(0),
+            cluster: Mutex::default(),
+            lease: Mutex::default(),
+        }
+    }
+}
+
+impl RelayHealth {
+    pub(crate) fn lease(&self) -> Option<LeaseStatus> {
+        self.lease.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_lease(&self, status: LeaseStatus) {
+        *self.lease.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+    }
+
+    /// Returns the state of the cluster, if the relay is part of one.
+    pub(crate) fn cluster(&self) -> Option<ClusterStatus> {
+        self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    #[cfg(feature = "cluster")]
+    pub(crate) fn set_cluster(&self, status: ClusterStatus) {
+        *self.cluster.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+    }
+
+    /// Returns the current phase.
+    #[must_use]
+    pub fn phase(&self) -> LifePhase {
+        match self.phase.load(Ordering::Acquire) {
+            0 => LifePhase::Starting,
+            1 => LifePhase::Serving,
+            _ => LifePhase::Draining,
+        }
+    }
+
+    /// Advances to `phase`, but never goes back. Returns whether the phase changed.
+    pub fn enter_phase(&self, phase: LifePhase) -> bool {
+        // A readiness check that sees the phase must also see the flags that startup has set.
+        self.phase.fetch_max(phase as u8, Ordering::AcqRel) < phase as u8
+    }
+
+    /// Records whether an operator wants the relay to report itself as ready.
+    pub fn set_operator_ready(&self, clients: bool) {
+        self.wanted.store(clients, Ordering::Relaxed);
+    }
+
+    /// Records whether the relay lacks the keys to verify any JWT. It is not ready while it does.
+    pub(crate) fn set_lacks_keys(&self, lacks_keys: bool) {
+        self.lacks_keys.store(lacks_keys, Ordering::Relaxed);
+    }
+
+    /// Returns whether no core is stuck.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.hanging.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns whether a load balancer should send clients to this relay.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.is_live()
+            && self.phase() == LifePhase::Serving
+            && self.wanted.load(Ordering::Relaxed)
+            && !self.lacks_keys.load(Ordering::Relaxed)
+            && self.cluster().is_none_or(|cluster| cluster.ready)
+    }
+
+    /// Returns the stuck cores.
+    pub fn stuck_cores(&self) -> impl Iterator<Item = usize> + use<> {
+        let hanging = self.hanging.load(Ordering::Relaxed);
+        (0..64).filter(move |core| hanging >> core & 1 == 1)
+    }
+}
+
+/// Detects stuck cores. Call [`Watchdog::check_cores`] once a second.
+#[derive(Debug)]
+pub struct Watchdog {
+    /// For each core, its last iteration count and the number of checks since that changed.
+    seen: Vec<(u64, u32)>,
+}
+
+impl Watchdog {
+    /// Creates a watchdog for `cores` cores.
+    #[must_use]
+    pub fn new(cores: usize) -> Self {
+        Self { seen: vec![(0, 0); cores] }
+    }
+
+    /// Checks every core, and returns those that have just become stuck. `turns_of` must wake a core and return its
+    /// iteration count, or `None` if it has exited.
+    pub fn check_cores(&mut self, vitals: &RelayHealth, turns_of: impl Fn(usize) -> Option<u64>) -> Vec<usize> {
+        let mut hanging = 0;
+        for (index, (turns, checks)) in self.seen.iter_mut().enumerate() {
+            let now = turns_of(index);
+            *checks = if now == Some(*turns) { *checks + 1 } else { 0 };
+            *turns = now.unwrap_or(0);
+            hanging |= u64::from(*checks >= STUCK_AFTER_CHECKS) << index;
+        }
+        let before = vitals.hanging.swap(hanging, Ordering::Relaxed);
+        (0..self.seen.len()).filter(|core| (hanging & !before) >> core & 1 == 1).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_core_without_new_iterations_is_reported_as_stuck() {
+        let (vitals, mut watchdog) = (RelayHealth::default(), Watchdog::new(2));
+        vitals.enter_phase(LifePhase::Serving);
+        // Core 0 has exited.
+        let mut look = |turns| watchdog.check_cores(&vitals, |core| (core == 1).then_some(turns));
+        for _ in 0..=STUCK_AFTER_CHECKS - 1 {
+            assert!(look(9).is_empty() && vitals.is_ready());
+        }
+        assert_eq!(look(9), [1]);
+        assert!(look(9).is_empty(), "a stuck core should be reported only once");
+        let hanging: Vec<usize> = vitals.stuck_cores().collect();
+        assert_eq!((vitals.is_live(), vitals.is_ready(), hanging), (false, false, vec![1]));
+        assert!(look(10).is_empty() && vitals.is_ready(), "a core that makes progress again should be ready");
+    }
+
+    #[test]
+    fn the_relay_is_ready_only_while_serving_and_marked_ready() {
+        let vitals = RelayHealth::default();
+        assert!(!vitals.is_ready() && vitals.is_live());
+        vitals.enter_phase(LifePhase::Serving);
+        vitals.set_operator_ready(false);
+        assert!(!vitals.is_ready());
+        vitals.set_operator_ready(true);
+        assert!(vitals.is_ready());
+        vitals.enter_phase(LifePhase::Draining);
+        vitals.enter_phase(LifePhase::Serving);
+        assert_eq!((vitals.is_ready(), vitals.phase().as_str()), (false, "draining"));
+    }
+}

@@ -1,0 +1,16 @@
+//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+
+pub mod moment {
+    pub use crate::protocol::moment::format_rfc3339 as date_time;
+    pub use crate::protocol::moment::unix_millis as milliseconds;
+}
+
+pub mod refusal {
+    pub use crate::protocol::refusal::http_error_response as fault_response;
+    pub use crate::protocol::refusal::rejection_response as refused_response;
+    pub use crate::protocol::refusal::retry_after_header as come_back_later;
+}
+
+pub mod routes {
+    pub use crate::protocol::routes::metric_label as label;
+}

@@ -1,0 +1,168 @@
+//! Records which principal holds each of a directory's sessions, and publishes that in the table of principals.
+//!
+//! A session belongs to the first scoped principal that publishes to it, and until then to `AEP_TOKEN`.
+//!
+//! Each session is filed under a tick that it once had. A write files it again only if it is its principal's *head*,
+//! the least recently written one, so most writes change no order.
+//!
+//! Invariants: a head is filed under its current tick, and that tick is published for as long as the ranking counts
+//! one of the principal's sessions on this core.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::recency::RecencyList;
+use super::stages::StageLists;
+use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionStage};
+use crate::relay::event::Event;
+
+/// The memory that recording a session takes at most, which includes a principal that has no other session.
+pub(super) const HOLDING_BYTES: usize = 896;
+
+#[derive(Debug)]
+struct HeldSession {
+    principal: Arc<PrincipalUsage>,
+    filed: u64,
+    bytes: usize,
+}
+
+/// The principals of one core's sessions, which are identified by their slots.
+#[derive(Debug)]
+pub(super) struct PrincipalSessions {
+    table: Arc<PrincipalTable>,
+    core: usize,
+    cores: usize,
+    sessions: Vec<Option<HeldSession>>,
+    /// The sessions by their principal's key, the tick under which they are filed, and their slot.
+    order: BTreeSet<(u64, u64, u32)>,
+    /// The heads' slots, by tick and key.
+    heads: BTreeMap<(u64, u64), u32>,
+    stages: StageLists,
+}
+
+impl PrincipalSessions {
+    pub(super) fn new(table: Arc<PrincipalTable>, core: usize, cores: usize) -> Self {
+        Self {
+            table,
+            core,
+            cores,
+            sessions: Vec::new(),
+            order: BTreeSet::new(),
+            heads: BTreeMap::new(),
+            stages: StageLists::default(),
+        }
+    }
+
+    pub(super) fn principal(&self, slot: u32) -> Option<&Arc<PrincipalUsage>> {
+        Some(&self.sessions.get(slot as usize)?.as_ref()?.principal)
+    }
+
+    /// Records a session's size and recency after a change. `publisher` is the scoped principal that wrote to it,
+    /// and `event` is the new event, if any.
+    pub(super) fn update(
+        &mut self,
+        slot: u32,
+        bytes: usize,
+        publisher: Option<&Arc<PrincipalUsage>>,
+        event: Option<&Event<'_>>,
+        recency: &RecencyList,
+    ) {
+        self.stages.update(slot, recency.tick(slot), event);
+        self.publish_oldest_per_stage();
+        if publisher.is_some_and(|publisher| publisher.key() != 0)
+            && self.principal(slot).is_some_and(|holder| holder.key() == 0)
+        {
+            self.release(slot, recency);
+        }
+        let Some(Some(held)) = self.sessions.get_mut(slot as usize) else {
+            return self.insert(slot, bytes, Arc::clone(publisher.unwrap_or(self.table.main())), recency);
+        };
+        if held.bytes != bytes {
+            self.table.adjust_buffer_usage(&held.principal, 0, bytes as i64 - held.bytes as i64);
+            held.bytes = bytes;
+        }
+        if self.heads.contains_key(&(held.filed, held.principal.key())) {
+            let principal = Arc::clone(&held.principal);
+            self.publish_oldest_tick(&principal, recency);
+        }
+    }
+
+    fn insert(&mut self, slot: u32, bytes: usize, principal: Arc<PrincipalUsage>, recency: &RecencyList) {
+        let (index, filed) = (slot as usize, recency.tick(slot));
+        if index >= self.sessions.len() {
+            self.sessions.resize_with(index + 1, || None);
+        }
+        self.sessions[index] = Some(HeldSession { principal: Arc::clone(&principal), filed, bytes });
+        self.order.insert((principal.key(), filed, slot));
+        self.publish_oldest_tick(&principal, recency);
+        self.table.adjust_buffer_usage(&principal, 1, bytes as i64);
+    }
+
+    pub(super) fn remove(&mut self, slot: u32, recency: &RecencyList) {
+        self.stages.remove(slot);
+        self.publish_oldest_per_stage();
+        self.release(slot, recency);
+    }
+
+    /// Publishes the oldest session of each stage that can yield to another.
+    fn publish_oldest_per_stage(&self) {
+        for stage in [SessionStage::Ended, SessionStage::Open] {
+            let published = self.table.oldest_sessions_in_stage(stage);
+            let oldest = self.stages.oldest(stage).map(|(tick, _)| (tick, stage));
+            if published.for_core(self.core) != oldest {
+                published.replace(self.core, self.cores, oldest);
+            }
+        }
+    }
+
+    /// Takes a session away from its principal.
+    fn release(&mut self, slot: u32, recency: &RecencyList) {
+        let Some(held) = self.sessions.get_mut(slot as usize).and_then(Option::take) else { return };
+        self.table.adjust_buffer_usage(&held.principal, -1, -(held.bytes as i64));
+        self.order.remove(&(held.principal.key(), held.filed, slot));
+        self.publish_oldest_tick(&held.principal, recency);
+    }
+
+    /// Returns a principal's sessions with the ticks under which they are filed, lowest first.
+    fn sessions_by_tick(&self, key: u64) -> impl Iterator<Item = (u64, u32)> {
+        self.order.range((key, 0, 0)..=(key, u64::MAX, u32::MAX)).map(|&(_, filed, slot)| (filed, slot))
+    }
+
+    /// Files a principal's sessions again until the first has its current tick, and publishes that tick.
+    fn publish_oldest_tick(&mut self, principal: &PrincipalUsage, recency: &RecencyList) {
+        let key = principal.key();
+        let head = loop {
+            let head = self.sessions_by_tick(key).next();
+            let Some((filed, slot)) = head.filter(|(filed, slot)| *filed != recency.tick(*slot)) else { break head };
+            self.order.remove(&(key, filed, slot));
+            self.order.insert((key, recency.tick(slot), slot));
+            if let Some(held) = &mut self.sessions[slot as usize] {
+                held.filed = recency.tick(slot);
+            }
+        };
+        let oldest = head.map(|(tick, slot)| (tick, self.stages.stage(slot)));
+        if let Some(previous) = principal.oldest.replace(self.core, self.cores, oldest) {
+            self.heads.remove(&(previous, key));
+        }
+        self.heads.extend(head.map(|(tick, slot)| ((tick, key), slot)));
+    }
+
+    /// Returns the slot of a head, or of a stage's oldest session, that has this tick.
+    pub(super) fn oldest_slot_with_tick(&self, tick: u64) -> Option<u32> {
+        let head = self.heads.range((tick, 0)..=(tick, u64::MAX)).next().map(|(_, slot)| *slot);
+        let mut oldest = SessionStage::ALL.into_iter().filter_map(|stage| self.stages.oldest(stage));
+        head.or_else(|| oldest.find(|(own, _)| *own == tick).map(|(_, slot)| slot))
+    }
+
+    /// Returns the tick and slot of a principal's least recently written session other than `except`.
+    pub(super) fn oldest(&self, key: u64, except: Option<u32>, recency: &RecencyList) -> Option<(u64, u32)> {
+        let mut oldest: Option<(u64, u32)> = None;
+        for (filed, slot) in self.sessions_by_tick(key).filter(|(_, slot)| Some(*slot) != except) {
+            if oldest.is_some_and(|(tick, _)| tick <= filed) {
+                break;
+            }
+            oldest = oldest.into_iter().chain([(recency.tick(slot), slot)]).min();
+        }
+        oldest
+    }
+}

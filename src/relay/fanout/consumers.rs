@@ -1,0 +1,643 @@
+//! Assigns this core's subscriptions to delivery classes (`delivery_class.rs`) and fills their write queues.
+//!
+//! A class's pending frames are pushed to its members at the end of the event loop iteration, or before its membership
+//! changes ([`Consumers::flush_class`]). A member whose queue cannot hold them switches to per-event delivery
+//! ([`Consumers::deliver`]).
+//!
+//! Invariants:
+//! - A subscription whose delivery has started is listed in its class. It is a member only if
+//!   [`Subscriptions::can_be_class_member`] held at the last check.
+//! - The memory of subscriptions, classes and position logs is charged ([`Shared::update_reserved_bytes`]) until they are removed.
+
+mod catch_up;
+mod cursors;
+mod memory_budget;
+
+use std::collections::{BTreeSet, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::base::time::whole_ms;
+use crate::engine::service::{ConnId, Ending, Outbox, Run, WebSocketClose};
+use crate::limits::{CLOSING_NAME_BYTES_MAX, QueueShare};
+use crate::ops::metrics::CoreMetrics;
+use crate::protocol::binding::Binding;
+use crate::protocol::broadcast_group::{BackloggedMember, PendingFrame};
+use crate::protocol::owners::{CoreMask, PerCoreNumbers};
+use crate::protocol::principal::TokenLapse;
+use crate::wire::websocket::close::CloseCode;
+
+use crate::relay::cursor::{CursorScope, LiveCursor};
+use crate::relay::event::{Capture, Position};
+use crate::relay::fanout::consumer::{Consumer, PushOutcome};
+use crate::relay::fanout::delivery_class::{ClassId, ClassKey, ClassMembership, DeliveryClasses};
+use crate::relay::fanout::positions::{LastSentPositions, SentOffsets};
+use crate::relay::fanout::subscription::{
+    self, CoveredEvents, PendingGap, Replay, ReplayedEvents, Subscription, SubscriptionFootprint, SubscriptionStart,
+};
+use crate::relay::fanout::subscriptions::Subscriptions;
+use crate::relay::filter::Filter;
+use crate::relay::frames::{cursor, message};
+use crate::relay::mail::SubRef;
+use crate::relay::mail::replay_page::SessionGapState;
+use crate::relay::shared::Shared;
+
+pub const REASON_SLOW: &str = "slow-consumer";
+/// The shortest reconnect delay. An `EventSource` keeps using the last delay that it was sent.
+const RETRY_MS_MIN: u64 = 500;
+
+pub const REASON_SHUTDOWN: &str = "shutting-down";
+
+#[derive(Debug)]
+pub struct SubscriptionSpec {
+    pub filter: Filter,
+    pub ceiling: Capture,
+    pub from: SubscriptionStart,
+    /// Whether live delivery follows the replay.
+    pub live: bool,
+    /// The JSON text of the client's `id`, on a WebSocket.
+    pub id: Option<Arc<str>>,
+    /// Whether the request had a `Last-Event-ID` header that could not be used.
+    pub ignores_last_event_id: bool,
+    /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
+    pub cursor_events: bool,
+}
+
+/// Returns a reconnect delay in milliseconds: `RETRY_MS_MIN` plus a random part below `spread_ms`, so that clients do
+/// not all reconnect at once.
+pub(crate) fn random_retry_ms(spread_ms: u64) -> u64 {
+    RETRY_MS_MIN + RandomState::new().hash_one(spread_ms) % spread_ms.max(1)
+}
+
+impl SubscriptionSpec {
+    pub(crate) fn uses_cursors(&self) -> bool {
+        matches!(self.from, SubscriptionStart::Cursor(_))
+    }
+
+    /// Returns the bytes that the subscription would use.
+    fn footprint(&self, cores: usize) -> SubscriptionFootprint {
+        let (watched, is_socket) = (self.filter.matching_owners_max(cores), self.id.is_some());
+        let own = subscription::base_footprint(self.id.as_deref(), watched);
+        let resume = subscription::resume_footprint(&self.from, self.live, is_socket, watched);
+        SubscriptionFootprint {
+            whole: own + resume.kept + DeliveryClasses::footprint(&self.filter, cores),
+            own,
+            resume,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Consumers {
+    shared: Arc<Shared>,
+    metrics: Arc<CoreMetrics>,
+    subscriptions: Subscriptions,
+    classes: DeliveryClasses,
+    names: SessionNames,
+    /// Disconnected consumers whose claims have yet to be ended.
+    disconnected: Vec<ConnId>,
+    /// The cursor of all live subscriptions.
+    cursor: LiveCursor,
+    cursor_subscriptions: usize,
+    /// WebSocket classes that need a cursor frame in this iteration, possibly repeated.
+    owed_cursors: Vec<ClassId>,
+    /// The connections of those classes' individual subscriptions. Empty between uses.
+    owed_connections: Vec<ConnId>,
+    /// The reused buffer for a live cursor's message.
+    cursor_frame: Vec<u8>,
+    /// WebSockets that are not read until their replays have ended.
+    paused: BTreeSet<ConnId>,
+    is_draining: bool,
+}
+
+impl Consumers {
+    #[must_use]
+    pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+        let (subscriptions, classes, names) =
+            (Subscriptions::default(), DeliveryClasses::default(), SessionNames::default());
+        let (cursor, disconnected, owed_cursors) = (LiveCursor::new(shared.owners.cores()), Vec::new(), Vec::new());
+        Self {
+            shared,
+            metrics,
+            subscriptions,
+            classes,
+            names,
+            disconnected,
+            cursor,
+            cursor_subscriptions: 0,
+            owed_cursors,
+            owed_connections: Vec::new(),
+            cursor_frame: Vec::new(),
+            paused: BTreeSet::new(),
+            is_draining: false,
+        }
+    }
+
+    pub fn reload(&mut self, shared: &Arc<Shared>) {
+        self.shared = Arc::clone(shared);
+    }
+
+    #[must_use]
+    pub fn subscriptions(&self) -> &Subscriptions {
+        &self.subscriptions
+    }
+
+    /// Returns the subscriptions mutably. Class membership changes only in [`Consumers::update_membership`], when a
+    /// member falls behind, or when a subscription is removed.
+    pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
+        &mut self.subscriptions
+    }
+
+    #[must_use]
+    pub fn classes(&self) -> &DeliveryClasses {
+        &self.classes
+    }
+
+    pub fn take_disconnected(&mut self) -> Option<ConnId> {
+        self.disconnected.pop()
+    }
+
+    /// Adds a subscription that waits for the owners in `confirming`. Also returns its filter if that is new on this
+    /// core, so that the `watched` owners must be sent it.
+    pub fn add_subscription(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        spec: SubscriptionSpec,
+        replay: Option<Box<Replay>>,
+        watched: CoreMask,
+        confirming: CoreMask,
+    ) -> Option<(SubRef, Option<Arc<Filter>>)> {
+        let binding = self.subscriptions.consumer(conn)?.binding();
+        let cores = self.shared.owners.cores();
+        let weight = self.subscription_footprint(conn, &spec);
+        let cursors = spec.uses_cursors().then(|| CursorScope::for_owners(watched, cores));
+        if cursors.is_some() {
+            self.subscriptions.consumer_mut(conn)?.enable_cursors(spec.cursor_events);
+            self.cursor_subscriptions += 1;
+        }
+        let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, .. } = spec;
+        let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors };
+        let before = self.classes.bytes();
+        let (class, interest) = self.classes.join(key, self.shared.limits.sessions_max, cores);
+        self.shared.update_reserved_bytes(&self.metrics, before, self.classes.bytes());
+        let covered = (binding == Binding::WebSocket).then(|| {
+            let since = PerCoreNumbers::new(watched, 0);
+            Box::new(CoveredEvents { since, past: ReplayedEvents::from_start(from, replay.as_deref()) })
+        });
+        let mut subscription = Subscription::new(conn, class, id, weight, (watched, confirming), replay, covered);
+        if ignores_last_event_id {
+            subscription.ignore_last_event_id();
+        }
+        let sub = self.subscriptions.insert(subscription);
+        self.shared.update_reserved_bytes(&self.metrics, 0, weight.own);
+        self.charge_resume_memory(weight.resume.is_exempt, 0, weight.resume.bytes());
+        self.update_first_subscription_membership(out, conn);
+        Some((sub, interest))
+    }
+
+    /// Records that a subscription's client has been sent its confirmation. Returns the subscription.
+    pub(super) fn begin_subscription(&mut self, sub: SubRef) -> Option<&Subscription> {
+        let subscription = self.subscriptions.get_mut(sub)?;
+        subscription.record_live_start(&self.cursor);
+        Some(subscription)
+    }
+
+    /// Removes a subscription. Returns it, and its filter if no class uses that any more.
+    pub fn remove_subscription(
+        &mut self,
+        out: &mut dyn Outbox,
+        sub: SubRef,
+    ) -> Option<(Subscription, Option<Arc<Filter>>)> {
+        self.remove_from_class_list(out, sub);
+        self.cursor_subscriptions -= usize::from(self.uses_cursors(sub));
+        let subscription = self.subscriptions.remove(sub)?;
+        let SubscriptionFootprint { own, resume, .. } = subscription.footprint();
+        self.shared.update_reserved_bytes(&self.metrics, own, 0);
+        self.charge_resume_memory(resume.is_exempt, resume.bytes(), 0);
+        self.shared.update_replay_bytes(&self.metrics, subscription.replay_growth_bytes(), 0);
+        if subscription.is_registered() {
+            self.shared.counts.streams.fetch_sub(usize::from(subscription.id().is_none()), Ordering::Relaxed);
+            self.shared.counts.subscribers.fetch_sub(1, Ordering::Relaxed);
+            self.metrics.subscriptions.lower(1);
+        }
+        self.shared.counts.judgements.fetch_sub(subscription.pending_gap_checks(), Ordering::Relaxed);
+        let before = self.classes.bytes();
+        let interest = self.classes.leave(subscription.class());
+        self.shared.update_reserved_bytes(&self.metrics, before, self.classes.bytes());
+        Some((subscription, interest))
+    }
+
+    /// Updates the membership of a connection's first subscription. Only the first can be a member, since a member is
+    /// alone on its connection.
+    pub fn update_first_subscription_membership(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        if let Some(sub) = self.subscriptions.for_connection(conn).first().copied() {
+            self.update_membership(out, sub);
+        }
+    }
+
+    /// Makes a registered subscription a member of its class if it can be one, and an individual otherwise.
+    pub fn update_membership(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+        let Some(subscription) = self.subscriptions.get(sub) else { return };
+        if !subscription.is_registered() {
+            return;
+        }
+        let member = self.subscriptions.can_be_class_member(subscription);
+        let (conn, class) = (subscription.conn(), subscription.class());
+        match (subscription.membership(), member) {
+            (ClassMembership::Member { .. }, true) | (ClassMembership::Individual(_), false) => return,
+            // Wait until its individually queued frames are sent, so that they do not mix with the class's stream in
+            // its position log.
+            (ClassMembership::Individual(_), true)
+                if out.queued_bytes(conn) > 0
+                    && self.subscriptions.consumer(conn).is_some_and(|consumer| consumer.position_log().is_some()) =>
+            {
+                out.notify_drained(conn);
+                return;
+            }
+            _ => self.remove_from_class_list(out, sub),
+        }
+        self.flush_class(out, class);
+        self.add_to_class_list(sub, member);
+    }
+
+    fn add_to_class_list(&mut self, sub: SubRef, member: bool) {
+        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
+        let conn = subscription.conn();
+        subscription.replace_membership(self.classes.add_to_list(subscription.class(), conn, sub, member));
+        if !member && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
+            consumer.ensure_position_log(self.shared.limits.sessions_max);
+        }
+    }
+
+    /// Pushes the class's pending frames, then removes a subscription from the class's lists.
+    fn remove_from_class_list(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+        let Some(subscription) = self.subscriptions.get(sub) else { return };
+        if subscription.membership() != ClassMembership::Unlisted {
+            self.flush_class(out, subscription.class());
+        }
+        // The push may have changed this subscription's membership.
+        self.remove_from_class_list_at(out, sub, u64::MAX);
+    }
+
+    /// Removes a subscription from its class's lists. A member copies its positions from the class's log, up to the
+    /// stream offset `before`.
+    fn remove_from_class_list_at(&mut self, out: &mut dyn Outbox, sub: SubRef, before: u64) {
+        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
+        let (conn, class, membership) =
+            (subscription.conn(), subscription.class(), subscription.replace_membership(ClassMembership::Unlisted));
+        if let ClassMembership::Member { joined, .. } = membership
+            && let Some(log) = self.classes.class(class).and_then(|class| class.position_log())
+            && let Some(consumer) = self.subscriptions.consumer_mut(conn)
+            && let Some(positions) = consumer.ensure_position_log(self.shared.limits.sessions_max)
+        {
+            positions.copy_from_class_log(sub, log, joined, before, SentOffsets::for_connection(out, conn));
+        }
+        if let Some((moved, at)) = self.classes.remove_from_list(class, membership)
+            && let Some(moved) = self.subscriptions.get_mut(moved)
+        {
+            moved.set_class_index(at);
+        }
+    }
+
+    pub fn add_pending_frame(&mut self, class: ClassId, run: Run, room: QueueShare, at: Option<(Arc<str>, Position)>) {
+        self.classes.add_pending_frame(class, run, room, at);
+    }
+
+    /// See [`DeliveryClasses::set_consumer_count`].
+    pub(super) fn set_consumer_count(&mut self, since: usize, consumers: usize) {
+        self.classes.set_consumer_count(since, consumers);
+    }
+
+    /// Queues the pending frames of all classes, and any cursor frames that are due.
+    pub fn flush_classes(&mut self, out: &mut dyn Outbox) {
+        if !self.owed_cursors.is_empty() {
+            self.flush_cursors(out);
+        }
+        while let Some(id) = self.classes.take_unflushed() {
+            self.flush_class(out, id);
+        }
+    }
+
+    /// Queues a class's pending frames for each member. A member whose write queue cannot hold them all switches to
+    /// per-event delivery.
+    pub fn flush_class(&mut self, out: &mut dyn Outbox, id: ClassId) {
+        self.flush_class_frames(out, id, false);
+    }
+
+    /// Implements [`Consumers::flush_class`]. `ends_with_cursor` means that the last frame is a cursor, not an event.
+    fn flush_class_frames(&mut self, out: &mut dyn Outbox, id: ClassId, ends_with_cursor: bool) {
+        let Some(settled) = self.classes.flush(id, out) else { return };
+        let members = self.classes.class(id).filter(|_| ends_with_cursor).map_or(0, |class| class.members().len());
+        let cursors = members.saturating_sub(settled.behind.len());
+        self.metrics.deliveries.add(settled.queued.saturating_sub(cursors) as u64);
+        for behind in &settled.behind {
+            self.switch_to_per_event_delivery(out, id, behind, &settled.pieces, ends_with_cursor);
+        }
+        let (before, now) = self.classes.recycle_flushed(id, settled, out);
+        if now != before {
+            self.shared.update_reserved_bytes(&self.metrics, before, now);
+        }
+    }
+
+    /// Switches a member to per-event delivery, starting with the first frame that did not fit in its queue.
+    fn switch_to_per_event_delivery(
+        &mut self,
+        out: &mut dyn Outbox,
+        id: ClassId,
+        behind: &BackloggedMember<SubRef>,
+        pieces: &[PendingFrame],
+        ends_with_cursor: bool,
+    ) {
+        let (member, pieces) = (behind.member, pieces.get(behind.first..).unwrap_or_default());
+        // These frames were not queued, so the member's part of the class's stream ends before them.
+        let before = pieces.first().map_or(0, PendingFrame::start);
+        let log = self.classes.class(id).and_then(|class| class.position_log());
+        let positions: Vec<(u64, (Arc<str>, Position))> = log
+            .map(|log| {
+                log.unsent_records(before).map(|(frame, name, at)| (frame.end, (Arc::clone(name), at))).collect()
+            })
+            .unwrap_or_default();
+        self.remove_from_class_list_at(out, member.key, before);
+        self.add_to_class_list(member.key, false);
+        if ends_with_cursor && let Some(consumer) = self.subscriptions.consumer_mut(member.conn) {
+            consumer.defer_cursor(out);
+        }
+        if self.uses_cursors(member.key) {
+            return self.postpone_frames(out, id, member, behind.first);
+        }
+        for piece in pieces {
+            // Both lists are sorted by offset.
+            let first = positions.partition_point(|(end, ..)| *end < piece.end);
+            let at = positions.get(first).filter(|(end, ..)| *end == piece.end).map(|(_, at)| at);
+            self.deliver(out, member.conn, piece.run, piece.room, std::iter::once(member.key), at);
+        }
+    }
+
+    /// Queues an event for one consumer under the slow-consumer policy, and logs its position `at` for each of `subs`.
+    /// Returns whether it was queued.
+    pub fn deliver(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        run: Run,
+        room: QueueShare,
+        subs: impl Iterator<Item = SubRef>,
+        at: Option<&(Arc<str>, Position)>,
+    ) -> bool {
+        let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return false };
+        let pushed = consumer.push_event(out, run, room);
+        self.finish_delivery(out, conn, pushed, run, subs, at)
+    }
+
+    /// Applies the result of pushing an event to one consumer. Returns whether the event was queued.
+    fn finish_delivery(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        pushed: PushOutcome,
+        run: Run,
+        subs: impl Iterator<Item = SubRef>,
+        at: Option<&(Arc<str>, Position)>,
+    ) -> bool {
+        match pushed {
+            PushOutcome::Queued => {
+                self.metrics.deliveries.increment();
+                if let Some((name, position)) = at
+                    && let Some(consumer) = self.subscriptions.consumer_mut(conn)
+                {
+                    consumer.record_position(subs, run.len, name, *position);
+                    self.compact_positions(out, conn);
+                }
+                return true;
+            }
+            PushOutcome::Shed => self.metrics.dropped.increment(),
+            PushOutcome::NoRoom => self.disconnect_slow(out, conn),
+            PushOutcome::Gone => {}
+        }
+        false
+    }
+
+    /// Queues a frame that must not be dropped, or disconnects the consumer if it does not fit. Returns whether it was
+    /// queued.
+    pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
+        let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_frame(out, bytes));
+        self.disconnect_unless_queued(out, conn, taken)
+    }
+
+    /// Queues a command for its target like [`Consumers::push_frame`], but ahead of a long queue.
+    pub(crate) fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
+        let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_command(out, bytes));
+        self.disconnect_unless_queued(out, conn, taken)
+    }
+
+    /// Disconnects a consumer if a frame did not fit. Returns whether the frame was queued.
+    fn disconnect_unless_queued(&mut self, out: &mut dyn Outbox, conn: ConnId, taken: Option<PushOutcome>) -> bool {
+        if taken == Some(PushOutcome::NoRoom) {
+            self.disconnect_slow(out, conn);
+        }
+        taken == Some(PushOutcome::Queued)
+    }
+
+    /// Disconnects a slow consumer. A WebSocket is sent the positions to resume from.
+    pub fn disconnect_slow(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
+        if !consumer.end_delivery() {
+            return;
+        }
+        let binding = consumer.binding();
+        self.metrics.slow_consumers.increment();
+        self.disconnected.push(conn);
+        let last = match binding {
+            // Unsent frames will be discarded, so their positions are not reported.
+            Binding::WebSocket => self.closing_frame(conn, REASON_SLOW, None, SentOffsets::for_connection(out, conn)),
+            Binding::Stream(_) => Vec::new(),
+        };
+        let close = WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: REASON_SLOW };
+        out.cut(conn, &last, close, Ending::SlowConsumer);
+    }
+
+    /// Closes a consumer after its queued data. If `with_retry_delay` is set, sends a random reconnect delay, so that
+    /// clients do not all reconnect at once.
+    pub fn close_gracefully(&mut self, out: &mut dyn Outbox, conn: ConnId, with_retry_delay: bool) {
+        let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
+        if !consumer.end_delivery() {
+            return;
+        }
+        let retry_ms = with_retry_delay.then(|| random_retry_ms(whole_ms(self.shared.limits.retry_spread)));
+        match consumer.binding() {
+            Binding::Stream(_) if consumer.uses_cursors() => {
+                out.end_event_stream(conn, &cursor::encode_closing(REASON_SHUTDOWN, retry_ms));
+            }
+            Binding::Stream(_) => {
+                let retry = retry_ms.map(|ms| format!("retry: {ms}\n")).unwrap_or_default();
+                out.end_event_stream(conn, format!("{retry}: shutting-down\n\n").as_bytes());
+            }
+            Binding::WebSocket => {
+                let closing = self.closing_frame(conn, REASON_SHUTDOWN, retry_ms, SentOffsets::EVERYTHING);
+                out.push_always(conn, &closing, 0);
+                let close = WebSocketClose { code: CloseCode::GOING_AWAY.value(), reason: REASON_SHUTDOWN };
+                out.close_websocket(conn, close);
+            }
+        }
+    }
+
+    /// Resolves a subscription's pending gap check, if any, before the delivery of a session's event (§3).
+    pub fn resolve_gap_check(
+        &mut self,
+        out: &mut dyn Outbox,
+        sub: SubRef,
+        session: Option<&str>,
+        position: Option<Position>,
+        note: SessionGapState,
+    ) {
+        let (Some(session), Some(subscription)) = (session, self.subscriptions.get_mut(sub)) else { return };
+        let earliest = match (subscription.pending_gap_check(session), position) {
+            (None, _) | (Some(PendingGap::After(_)), None) => return,
+            (Some(PendingGap::Before(earliest)), _) => Some(earliest),
+            (Some(PendingGap::After(asked)), Some(position)) => {
+                let first = note.lowest.unwrap_or(position);
+                (first > asked && !first.follows(asked)).then_some(note.earliest.unwrap_or(position))
+            }
+        };
+        subscription.take_gap_check(session);
+        if subscription.pending_gap_checks() == 0 {
+            // The subscription can become a member again at the next drain.
+            out.notify_drained(subscription.conn());
+            self.release_resume_memory(sub);
+        }
+        self.shared.counts.judgements.fetch_sub(1, Ordering::Relaxed);
+        if let Some(earliest) = earliest {
+            self.send_replay_exhausted(out, sub, session, earliest);
+        }
+    }
+
+    /// Sends a `replay-exhausted` notice: events of the session before `earliest` are no longer available.
+    pub fn send_replay_exhausted(&mut self, out: &mut dyn Outbox, sub: SubRef, session: &str, earliest: Position) {
+        let Some(subscription) = self.subscriptions.get(sub) else { return };
+        let conn = subscription.conn();
+        let Some(consumer) = self.subscriptions.consumer(conn) else { return };
+        let id = subscription.id().map(|id| &**id);
+        let frame = message::encode_replay_exhausted(consumer.binding(), id, session, earliest);
+        self.metrics.replay_exhausted.increment();
+        self.push_frame(out, conn, &frame);
+    }
+
+    /// Returns a session's interned name, or `None` if the name is too long for a `closing` frame.
+    pub fn interned_name(&mut self, session: &str) -> Option<Arc<str>> {
+        (session.len() <= CLOSING_NAME_BYTES_MAX).then(|| self.names.intern(session, self.shared.limits.sessions_max))
+    }
+
+    pub fn compact_positions(&mut self, out: &dyn Outbox, conn: ConnId) {
+        let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
+        let (before, now) = consumer.compact_positions(out);
+        if now != before {
+            self.shared.update_reserved_bytes(&self.metrics, before, now);
+        }
+    }
+
+    /// Ends a connection whose token has lapsed. A WebSocket is first sent the positions to resume from.
+    pub(super) fn close_for_lapsed_token(&mut self, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
+        self.flush_classes(out);
+        let consumer = self.subscriptions.consumer_mut(conn);
+        if consumer.as_ref().is_some_and(|consumer| consumer.uses_cursors() && consumer.binding() != Binding::WebSocket)
+        {
+            consumer.map(Consumer::end_delivery);
+            return out.end_event_stream(conn, &cursor::encode_closing(lapse.as_str(), None));
+        }
+        if consumer.is_some_and(|consumer| consumer.end_delivery() && consumer.binding() == Binding::WebSocket) {
+            out.push_always(conn, &self.closing_frame(conn, lapse.as_str(), None, SentOffsets::EVERYTHING), 0);
+            // Its claims end now, so that they do not compete with those of its next connection.
+            self.disconnected.push(conn);
+        }
+        lapse.close_connection(out, conn);
+    }
+
+    /// Holds back a gap notice until the subscription receives an event of the session.
+    /// If the notice exceeds a memory limit, the consumer is disconnected, so that it resumes and misses no gap.
+    pub(super) fn defer_gap_notice(&mut self, out: &mut dyn Outbox, sub: SubRef, session: &str, earliest: Position) {
+        let Self { subscriptions, shared, metrics, .. } = self;
+        let Some(conn) = subscriptions.get(sub).map(Subscription::conn) else { return };
+        let is_open = subscriptions.consumer(conn).is_some_and(|consumer| !consumer.has_ended());
+        let Some(waiting) = subscriptions.get_mut(sub).filter(|_| is_open) else { return };
+        if waiting.defer_gap_check(session, PendingGap::Before(earliest)) {
+            shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
+            shared.update_reserved_bytes(metrics, 0, waiting.charge_deferred_gap(session));
+            if shared.would_exceed_subscription_limit(0)
+                || waiting.footprint().own > shared.limits.connection_subscription_bytes_max()
+            {
+                self.disconnect_slow(out, conn);
+            }
+        }
+    }
+
+    /// Builds a WebSocket's `closing` frame, with the last positions that were sent up to the offsets `to` (§6.6).
+    fn closing_frame(&self, conn: ConnId, reason: &str, retry_ms: Option<u64>, to: SentOffsets) -> Vec<u8> {
+        let mut delivered = LastSentPositions::new(to);
+        if let Some(positions) = self.subscriptions.consumer(conn).and_then(|consumer| consumer.position_log()) {
+            delivered.add_from_consumer_log(positions);
+        }
+        for &sub in self.subscriptions.for_connection(conn) {
+            let Some(subscription) = self.subscriptions.get(sub) else { continue };
+            let Some(class) = self.classes.class(subscription.class()) else { continue };
+            if let (ClassMembership::Member { joined, .. }, Some(log)) =
+                (subscription.membership(), class.position_log())
+            {
+                // Pending frames have not been sent to any member.
+                delivered.add_from_class_log(sub, log, joined..class.pushed_offset());
+            }
+        }
+        let id_of = |sub| self.subscriptions.get(sub).and_then(Subscription::id).map(|id| &**id);
+        delivered.build_closing_frame(reason, retry_ms, self.shared.limits.sessions_max, id_of)
+    }
+
+    #[cfg(test)]
+    pub(in crate::relay) fn check_invariants(&self) {
+        for (sub, subscription) in self.subscriptions.iter() {
+            let consumer = self.subscriptions.consumer(subscription.conn()).unwrap();
+            assert!(consumer.subscriptions().contains(&sub));
+            let class = self.classes.class(subscription.class()).unwrap();
+            match subscription.membership() {
+                ClassMembership::Unlisted => assert!(!subscription.is_registered()),
+                ClassMembership::Individual(at) => assert_eq!(class.individual_subscriptions()[at as usize], sub),
+                ClassMembership::Member { at, .. } => {
+                    assert_eq!(class.members()[at as usize].key, sub);
+                    let can_be = self.subscriptions.can_be_class_member(subscription);
+                    assert!(consumer.has_ended() || can_be, "a class member needs per-event delivery");
+                }
+            }
+        }
+        self.classes.check_flushed();
+    }
+
+    #[cfg(test)]
+    pub(in crate::relay) fn check_empty(&self) {
+        assert_eq!((self.subscriptions.consumers().count(), self.subscriptions.iter().count()), (0, 0));
+        self.classes.check_empty();
+    }
+}
+
+/// Interns the session names in position logs.
+#[derive(Debug, Default)]
+struct SessionNames {
+    names: HashSet<Arc<str>>,
+    /// The size above which unused names are removed.
+    kept: usize,
+}
+
+impl SessionNames {
+    fn intern(&mut self, session: &str, sessions_max: usize) -> Arc<str> {
+        if let Some(name) = self.names.get(session) {
+            return Arc::clone(name);
+        }
+        if self.names.len() > self.kept {
+            self.names.retain(|name| Arc::strong_count(name) > 1);
+            // Doubling the threshold amortizes the cost of a sweep.
+            self.kept = (2 * self.names.len()).max(2 * sessions_max);
+        }
+        let name: Arc<str> = session.into();
+        self.names.insert(Arc::clone(&name));
+        name
+    }
+}

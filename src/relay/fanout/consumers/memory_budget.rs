@@ -1,0 +1,134 @@
+//! Admits subscriptions under `AEP_SUBSCRIPTION_BYTES`, and charges the memory that their replays need.
+//!
+//! A consumer that was admitted must be able to come back after a restart, although it then also needs a replay. An
+//! ordinary resume therefore does not count when a subscription is admitted. It is *exempt*, and limited per connection
+//! instead. A WebSocket with more replays than that limit allows is not read until they have ended. Only a resume with
+//! many positions must fit in the budget.
+
+use crate::base::time::Now;
+use crate::engine::service::{ConnId, Outbox};
+use crate::relay::fanout::consumers::{Consumers, SubscriptionSpec};
+use crate::relay::fanout::subscription::SubscriptionFootprint;
+use crate::relay::mail::SubRef;
+
+/// The exempt bytes of each connection. A cursor of 64 cores fits, or about twenty positions.
+const EXEMPT_BYTES: usize = 12 << 10;
+/// Each subscription of a connection adds its weight, divided by this, to the connection's exempt bytes.
+const EXEMPT_SHARE: usize = 4;
+/// One subscription adds at most this many exempt bytes. Its weight includes its class, which is charged only once if
+/// it is shared, so repeating a large filter would otherwise add far more than it is charged.
+const EXEMPT_SHARE_BYTES_MAX: usize = 1 << 10;
+/// An exempt resume may exceed the budget by the budget divided by this. Consumers come back on other cores, where they
+/// may share fewer classes than before.
+const RESUME_HEADROOM_SHARE: usize = 16;
+
+/// The sums over a connection's subscriptions, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct BudgetExemptUsage {
+    allowed: usize,
+    /// Held until replays end.
+    replays: usize,
+    /// Held after that.
+    kept: usize,
+}
+
+impl Consumers {
+    fn budget_exempt_usage(&self, conn: ConnId) -> BudgetExemptUsage {
+        let mut sums = BudgetExemptUsage { allowed: EXEMPT_BYTES, replays: 0, kept: 0 };
+        for subscription in
+            self.subscriptions.for_connection(conn).iter().filter_map(|sub| self.subscriptions.get(*sub))
+        {
+            let SubscriptionFootprint { whole, resume, .. } = subscription.footprint();
+            sums.allowed += (whole / EXEMPT_SHARE).min(EXEMPT_SHARE_BYTES_MAX);
+            if resume.is_exempt {
+                (sums.replays, sums.kept) = (sums.replays + resume.temporary_bytes(), sums.kept + resume.kept);
+            }
+        }
+        sums
+    }
+
+    /// Returns the memory that a new subscription of `conn` would use.
+    pub(crate) fn subscription_footprint(&self, conn: ConnId, spec: &SubscriptionSpec) -> SubscriptionFootprint {
+        let mut weight = spec.footprint(self.shared.owners.cores());
+        let resume = &mut weight.resume;
+        resume.is_exempt = (1..=EXEMPT_BYTES).contains(&resume.bytes()) && {
+            let used = self.budget_exempt_usage(conn);
+            used.kept + resume.kept <= used.allowed
+        };
+        weight
+    }
+
+    /// Returns whether `AEP_SUBSCRIPTION_BYTES` has no capacity for a subscription, and logs a warning if so.
+    pub(crate) fn exceeds_memory_budget(
+        &self,
+        spec: &SubscriptionSpec,
+        weight: SubscriptionFootprint,
+        now: Now,
+    ) -> bool {
+        let SubscriptionFootprint { whole, resume, .. } = weight;
+        if !resume.is_exempt {
+            return self.shared.should_reject_reservation(whole + resume.temporary_bytes(), now);
+        }
+        let headroom =
+            if spec.from.is_resume() { self.shared.limits.remembered_bytes_max / RESUME_HEADROOM_SHARE } else { 0 };
+        self.shared.should_reject_with_headroom(headroom, whole - resume.kept, now)
+    }
+
+    /// Changes the charge for a subscription's resume from `before` to `after` bytes.
+    pub(super) fn charge_resume_memory(&self, is_exempt: bool, before: usize, after: usize) {
+        if is_exempt {
+            self.shared.update_replay_bytes(&self.metrics, before, after);
+        } else {
+            self.shared.update_reserved_bytes(&self.metrics, before, after);
+        }
+    }
+
+    /// Charges what a running replay has grown by, or releases what it no longer needs.
+    pub(crate) fn charge_replay_growth(&mut self, sub: SubRef) {
+        if let Some(subscription) = self.subscriptions.get_mut(sub) {
+            let before = subscription.replay_growth_bytes();
+            self.shared.update_replay_bytes(&self.metrics, before, subscription.update_replay_growth());
+        }
+    }
+
+    /// Makes a subscription live once every owner has been read, and releases the memory of its replay.
+    pub(crate) fn end_replay(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
+        self.shared.update_replay_bytes(&self.metrics, subscription.replay_growth_bytes(), 0);
+        subscription.end_replay();
+        let conn = subscription.conn();
+        self.release_resume_memory(sub);
+        if self.paused.contains(&conn) && self.budget_exempt_usage(conn).replays == 0 {
+            self.paused.remove(&conn);
+            out.resume(conn);
+        }
+    }
+
+    /// Releases the part of a resume's memory that a subscription no longer needs.
+    pub(super) fn release_resume_memory(&mut self, sub: SubRef) {
+        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
+        let (released, is_exempt) = (subscription.release_resume_memory(), subscription.footprint().resume.is_exempt);
+        self.charge_resume_memory(is_exempt, released, 0);
+    }
+
+    /// Decides whether a WebSocket stays unread until its replays have ended. If so, it is resumed then.
+    pub(crate) fn pause_for_replays(&mut self, conn: ConnId) -> bool {
+        let must_wait = !self.is_draining
+            && self.shared.has_many_replays()
+            && self.budget_exempt_usage(conn).replays > EXEMPT_BYTES;
+        if must_wait {
+            self.paused.insert(conn);
+        }
+        must_wait
+    }
+
+    pub(crate) fn clear_pause(&mut self, conn: ConnId) {
+        self.paused.remove(&conn);
+    }
+
+    /// Resumes all paused WebSockets for good, because a shutdown reads their remaining messages.
+    pub(crate) fn on_drain(&mut self, out: &mut dyn Outbox) {
+        self.is_draining = true;
+        std::mem::take(&mut self.paused).into_iter().for_each(|conn| out.resume(conn));
+    }
+}

@@ -1,0 +1,353 @@
+//! The reader's state for the replay of a cursor subscription: which owners to read, and how far they have been read
+//! (protocol §10).
+//!
+//! A replay begins with the subscription, or when a live subscription's write queue is full (a *catch-up*). Owners take
+//! turns, a round each. The consumer's cursor consists of the progress on each unfinished owner, and the core's live
+//! cursor for the others, including those that it does not watch.
+//!
+//! That needs a cursor with one entry for each current owner. A cursor from a relay that assigned sessions differently
+//! is therefore *levelled* first: all owners are read up to the same arrival number, in passes of growing length, until
+//! every entry of the old cursor is reached. After each pass, the consumer gets its old cursor with raised entries.
+//!
+//! If the archive is needed, each pass begins with a joint read of all owners, because an archive holds their events in
+//! one order.
+
+use std::sync::Arc;
+
+use crate::base::footprint;
+use crate::engine::service::CoreId;
+use crate::protocol::owners::{CoreMask, Owners, PerCoreNumbers};
+use crate::protocol::paging::Paging;
+use crate::relay::cursor::{
+    CursorScope, CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX, UncheckedTag,
+};
+use crate::relay::filter::Filter;
+use crate::relay::mail::read_progress::{ArrivalRound, GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
+
+/// The arrival numbers in the first levelling pass. Every resume begins with a short pass, so that a connection that
+/// keeps breaking still makes progress.
+const FIRST_PASS_LENGTH: u64 = 1;
+/// How many times longer each further pass is.
+const PASS_GROWTH: u64 = 4;
+
+/// The state of a cursor subscription's replay on the consumer's core.
+#[derive(Debug)]
+pub(crate) struct CursorReplay {
+    /// `None` for a catch-up.
+    opening: Option<InitialReplayState>,
+    /// For each watched owner that is not live, the arrival number up to which the consumer has been sent its events.
+    progress: PerCoreNumbers,
+    levelling: Option<OwnerAlignment>,
+    /// Bytes of events that were queued since the last cursor.
+    uncovered_bytes: usize,
+}
+
+/// What a subscription's first replay begins with.
+#[derive(Debug)]
+struct InitialReplayState {
+    /// Once the stream is open and needs no levelling, a cursor is replaced by `Now` to free its memory.
+    start: CursorStart,
+    /// The resume point, if the cursor belongs to a known timeline. It is freed with `start`.
+    point: Option<Arc<ResumePoint>>,
+    gap: Option<GapReason>,
+    /// The owners whose watched sessions have different entries in the cursor, and the highest of those entries.
+    uneven: (CoreMask, u64),
+    /// The owners that hold no event after the cursor.
+    up_to_date: CoreMask,
+    needs_archive: bool,
+    unchecked: Option<UncheckedTag>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct OwnerAlignment {
+    /// The arrival number up to which the current pass reads.
+    level: u64,
+    pass_length: u64,
+    /// The level of the last pass.
+    end: u64,
+}
+
+impl OwnerAlignment {
+    /// Returns the levelling that brings every owner's `progress` to at least `end`, if one is needed.
+    fn new(progress: &PerCoreNumbers, snapshots: &PerCoreNumbers, end: u64) -> Option<Self> {
+        // A cursor cannot hold entries that are far apart, so very old events are levelled too.
+        let end = snapshots.min().map_or(0, |lowest| lowest.saturating_sub(SPREAD_MAX / 2)).max(end);
+        let level = progress.min().unwrap_or(0);
+        (level < end).then_some(Self { level, pass_length: FIRST_PASS_LENGTH, end })
+    }
+}
+
+impl CursorReplay {
+    pub(super) fn new(
+        start: &CursorStart,
+        timeline: &CursorTimeline,
+        filter: &Filter,
+        watched: CoreMask,
+        owners: &Owners,
+    ) -> Self {
+        let start = timeline.translate_imported_cursor(start);
+        let (point, gap) = match &start {
+            CursorStart::Now | CursorStart::Start => (None, None),
+            CursorStart::After(cursor) => match timeline.resolve(cursor) {
+                Some(point) => (Some(Arc::clone(&point)), point.may_cover_lost_events().then_some(GapReason::Evicted)),
+                None => (None, Some(GapReason::UnknownCursor)),
+            },
+        };
+        let (mut replay, mut uneven) = (Self::for_catch_up(watched), (CoreMask::NONE, 0));
+        if let Some(point) = &point {
+            let highest;
+            (replay.progress, highest) = cursor_entry_ranges(point, filter, watched, owners);
+            for owner in watched.iter().filter(|owner| replay.progress.get(*owner) < highest.get(*owner)) {
+                uneven = (uneven.0.union(CoreMask::single(owner)), uneven.1.max(highest.get(owner).unwrap_or(0)));
+            }
+        }
+        // With a resume point, the owners report whether memory is enough. A single owner can just try.
+        let needs_archive = timeline.has_archive() && point.is_none() && watched.len() > 1;
+        let unchecked = point.as_ref().and_then(|point| point.unchecked_tag());
+        replay.opening = Some(InitialReplayState {
+            start,
+            point,
+            gap,
+            uneven,
+            up_to_date: CoreMask::NONE,
+            needs_archive,
+            unchecked,
+        });
+        replay
+    }
+
+    /// Creates the state of a subscription that is live on all `watched` owners, and is about to fall behind on one.
+    pub(super) fn for_catch_up(watched: CoreMask) -> Self {
+        let progress = PerCoreNumbers::new(watched, 0);
+        Self { opening: None, progress, levelling: None, uncovered_bytes: 0 }
+    }
+
+    /// Returns the heap size in bytes of a replay from `watched` owners with one page request, excluding the cursor
+    /// that it began with.
+    pub(super) fn footprint(watched: usize) -> usize {
+        footprint::allocation_bytes(size_of::<Self>())
+            + PerCoreNumbers::footprint(watched)
+            + footprint::allocation_bytes(size_of::<ArrivalRound>())
+    }
+
+    pub(super) fn owners(&self) -> CoreMask {
+        self.progress.cores()
+    }
+
+    pub(super) fn is_catch_up(&self) -> bool {
+        self.opening.is_none()
+    }
+
+    pub(super) fn resume_point(&self) -> Option<&Arc<ResumePoint>> {
+        self.opening.as_ref()?.point.as_ref()
+    }
+
+    pub(super) fn gap_reason(&self) -> Option<GapReason> {
+        self.opening.as_ref()?.gap
+    }
+
+    /// Records a gap that an owner found while it registered the subscription, or that a joint read found.
+    pub(super) fn record_gap(&mut self, reason: GapReason) {
+        let Some(opening) = &mut self.opening else { return };
+        if reason == GapReason::UnknownCursor {
+            // The cursor is ahead of an owner or was revoked, so it does not show which events the consumer has.
+            (opening.gap, opening.point, opening.unchecked) = (Some(reason), None, None);
+        }
+        opening.gap.get_or_insert(reason);
+    }
+
+    /// Records that `owner` held no event after the cursor when it registered the subscription.
+    pub(super) fn mark_owner_up_to_date(&mut self, owner: CoreId) {
+        if let Some(opening) = &mut self.opening {
+            opening.up_to_date.insert(owner);
+        }
+    }
+
+    /// Records that an owner's memory lacks events after the cursor.
+    pub(super) fn mark_needs_archive(&mut self) {
+        if let Some(opening) = &mut self.opening {
+            opening.needs_archive = true;
+        }
+    }
+
+    /// Starts the first replay, once the owners have registered the subscription at `snapshots`. Sets the owners to
+    /// read, and returns the stream's first cursor.
+    pub(super) fn start(
+        &mut self,
+        snapshots: &PerCoreNumbers,
+        unread: &mut CoreMask,
+        core: &LiveCursor,
+        scope: CursorScope,
+    ) -> Option<String> {
+        let InitialReplayState { start, point, uneven, up_to_date, .. } = self.opening.as_ref()?;
+        let text = match start {
+            CursorStart::Now => {
+                self.progress.clone_from(snapshots);
+                return Some(self.final_cursor(core, scope));
+            }
+            CursorStart::Start => core.initial_cursor().text(),
+            CursorStart::After(cursor) => {
+                let mut end = 0;
+                if point.is_some() {
+                    for owner in up_to_date.iter() {
+                        self.progress.set(owner, snapshots.get(owner).unwrap_or(0));
+                    }
+                    end = if uneven.0.without(*up_to_date).is_empty() { 0 } else { uneven.1 };
+                } else {
+                    self.progress = PerCoreNumbers::new(self.owners(), 0);
+                }
+                self.levelling = OwnerAlignment::new(&self.progress, snapshots, end);
+                cursor.text()
+            }
+        };
+        self.begin_pass(unread);
+        Some(text)
+    }
+
+    /// Starts again from the oldest event, because the archive has rejected the cursor.
+    pub(super) fn restart_from_oldest(&mut self, snapshots: &PerCoreNumbers, unread: &mut CoreMask) {
+        self.progress = PerCoreNumbers::new(self.owners(), 0);
+        self.levelling = OwnerAlignment::new(&self.progress, snapshots, 0);
+        self.begin_pass(unread);
+    }
+
+    /// Makes every owner unread for the next levelling pass, or else for the rest of the replay.
+    fn begin_pass(&mut self, unread: &mut CoreMask) {
+        *unread = self.owners();
+        if let Some(levelling) = &mut self.levelling {
+            levelling.level = levelling.level.saturating_add(levelling.pass_length).min(levelling.end);
+            levelling.pass_length = levelling.pass_length.saturating_mul(PASS_GROWTH);
+        } else if let Some(InitialReplayState { start: start @ CursorStart::After(_), point, .. }) = &mut self.opening {
+            (*start, *point) = (CursorStart::Now, None);
+        }
+    }
+
+    /// Returns the first page request of this pass for an owner that registered the subscription at `snapshot`. Returns
+    /// `None` if the pass has nothing to read there, and the subscription has skipped none of its live events.
+    pub(super) fn first_page_request(
+        &self,
+        owner: CoreId,
+        snapshot: u64,
+        live: bool,
+        has_skipped_live: bool,
+    ) -> Option<ReadProgress> {
+        let (after, level) = (self.progress.get(owner)?, self.levelling.map(|levelling| levelling.level));
+        let until = level.unwrap_or(snapshot).max(after);
+        if until == after && (level.is_some() || !has_skipped_live) {
+            return None;
+        }
+        Some(ReadProgress::new(
+            self.first_replay_phase(after, snapshot)?,
+            until,
+            GapNoticeMode::ForCursor,
+            live && level.is_none(),
+        ))
+    }
+
+    /// Returns the request that reads this pass for all owners from the archive, unless that is needless or done.
+    pub(super) fn multi_owner_request(&self, snapshots: &PerCoreNumbers) -> Option<ReadProgress> {
+        let opening = self.opening.as_ref().filter(|opening| opening.needs_archive)?;
+        let level = self.levelling.map_or(u64::MAX, |levelling| levelling.level);
+        // An owner that is ahead of this pass is included, so that its gap is reported before any event.
+        let behind = || self.progress.iter().filter(|(owner, after)| Some(*after) < snapshots.get(*owner));
+        let lowest = behind().map(|(_, after)| after).min().filter(|lowest| *lowest < level)?;
+        let mut until = PerCoreNumbers::new(behind().map(|(owner, _)| owner).collect(), 0);
+        snapshots.iter().for_each(|(owner, snapshot)| until.set(owner, snapshot.min(level)));
+        let range = MultiOwnerRange { after: self.progress.clone(), until, unchecked: opening.unchecked };
+        Some(ReadProgress::for_multiple_owners(
+            self.first_replay_phase(lowest, snapshots.max()?)?,
+            range,
+            GapNoticeMode::ForCursor,
+        ))
+    }
+
+    fn first_replay_phase(&self, after: u64, snapshot: u64) -> Option<ReplayPhase> {
+        let InitialReplayState { start, point, gap, .. } = self.opening.as_ref()?;
+        Some(ReplayPhase::Arrivals(Box::new(ArrivalRound {
+            after,
+            point: point.clone(),
+            is_start: *start == CursorStart::Start && after == 0,
+            // The opening notice covers all losses up to the registration.
+            reported: if gap.is_some() { snapshot } else { 0 },
+            ..ArrivalRound::default()
+        })))
+    }
+
+    /// Returns whether owners are being read only up to a common level, so that none of them goes live.
+    pub(super) fn is_aligning_owners(&self) -> bool {
+        self.levelling.is_some()
+    }
+
+    /// Ends a levelling pass and makes the owners unread again. Returns the consumer's cursor, unless the pass was the
+    /// last.
+    pub(super) fn end_pass(&mut self, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
+        let OwnerAlignment { level, end, .. } = self.levelling?;
+        self.levelling.take_if(|_| level == end);
+        self.begin_pass(unread);
+        let raised = match self.opening.as_ref().filter(|_| level < end)? {
+            InitialReplayState { start: CursorStart::After(cursor), point: Some(_), .. } => {
+                core.raise_entries(cursor, level)
+            }
+            _ => core.raise_entries(&core.initial_cursor(), level),
+        };
+        Some(raised.text())
+    }
+
+    /// Queues an owner whose events after the arrival number `after` were not delivered live.
+    pub(super) fn queue_catch_up(&mut self, paging: &mut Paging<ReadProgress>, owner: CoreId, after: u64) {
+        self.progress.set(owner, after);
+        let round = ReplayPhase::Arrivals(Box::new(ArrivalRound { after, ..ArrivalRound::default() }));
+        paging.push(owner, ReadProgress::new(round, after, GapNoticeMode::ForCursor, true));
+    }
+
+    /// Returns how far the events of a watched owner that is not live have been delivered.
+    pub(super) fn owner_progress(&self, owner: CoreId) -> Option<u64> {
+        self.progress.get(owner)
+    }
+
+    /// Returns the consumer's cursor for a page to advance, given the owners that are `live`. Returns `None` if the
+    /// page's progress cannot be expressed as a cursor.
+    pub(super) fn cursor(&self, core: &LiveCursor, live: CoreMask) -> Option<LiveCursor> {
+        let entry = |owner: CoreId| self.progress.get(owner).filter(|_| !live.contains(owner));
+        Some(core.with_entries(entry)).filter(|cursor| !self.is_aligning_owners() && cursor.stays_exact_up_to(core))
+    }
+
+    /// Returns the cursor of a stream with `live=0` that has no owner left to read.
+    pub(super) fn final_cursor(&self, core: &LiveCursor, scope: CursorScope) -> String {
+        let mut cursor = core.with_entries(|owner| self.progress.get(owner));
+        String::from_utf8_lossy(cursor.text(scope)).into_owned()
+    }
+
+    pub(super) fn bytes_since_cursor(&self) -> usize {
+        self.uncovered_bytes
+    }
+
+    /// Records the result of delivering a page: how far it `covered` its owner, and the bytes left without a cursor.
+    pub(super) fn on_page(&mut self, owner: CoreId, covered: u64, uncovered_bytes: usize) {
+        self.progress.set(owner, covered.max(self.progress.get(owner).unwrap_or(0)));
+        self.uncovered_bytes = uncovered_bytes;
+    }
+}
+
+/// Returns, for each `watched` owner, the lowest and the highest entry of `point` among the sessions that can match.
+fn cursor_entry_ranges(
+    point: &ResumePoint,
+    filter: &Filter,
+    watched: CoreMask,
+    owners: &Owners,
+) -> (PerCoreNumbers, PerCoreNumbers) {
+    let (mut lowest, mut highest) = (PerCoreNumbers::new(watched, u64::MAX), PerCoreNumbers::new(watched, 0));
+    let mut include = |owner, (low, high): (u64, u64)| {
+        lowest.set(owner, lowest.get(owner).map_or(low, |known| known.min(low)));
+        highest.set(owner, highest.get(owner).map_or(high, |known| known.max(high)));
+    };
+    match filter.named_sessions() {
+        Some(names) => names.for_each(|name| {
+            let owner = owners.owner_of(&**name);
+            let entry = point.last_read_arrival(owner, name);
+            include(owner, (entry, entry));
+        }),
+        None => watched.iter().for_each(|owner| include(owner, point.last_read_range(owner))),
+    }
+    (lowest, highest)
+}

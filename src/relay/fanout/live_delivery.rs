@@ -1,0 +1,328 @@
+//! Delivers an owner's live events, in order of arrival, to the matching subscriptions (protocol §3, §6.3, §9).
+//!
+//! The cost of an event grows with the number of candidate classes, not of members. Each format of the event is built
+//! once per core. A class's members get its frames later, in one push ([`Consumers::flush_classes`]). Individual
+//! subscriptions get each event immediately.
+//!
+//! Invariant: an event that matches several subscriptions of a connection is delivered to it once, at the highest of
+//! their capture ceilings.
+
+use std::sync::Arc;
+
+use crate::engine::service::audience::{Audience, with_audience};
+use crate::engine::service::{ConnId, CoreId, Outbox};
+use crate::limits::QueueShare;
+use crate::protocol::binding::Binding;
+use crate::protocol::broadcast_group::GroupMember;
+use crate::protocol::inbound_queue::IterationBudget;
+
+use crate::relay::cursor::CursorScope;
+use crate::relay::event::{Capture, Event, Position};
+use crate::relay::fanout::consumer::queue_limit_for;
+use crate::relay::fanout::consumers::Consumers;
+use crate::relay::fanout::delivery_class::{ClassId, ClassKey, EventOrigin};
+use crate::relay::frames::{EventArrival, FrameEncoder};
+use crate::relay::mail::replay_page::SessionGapState;
+use crate::relay::mail::{FanoutBatch, SubRef};
+
+#[derive(Debug, Clone, Copy)]
+struct IndividualMatch {
+    conn: ConnId,
+    sub: SubRef,
+    ceiling: Capture,
+    /// Whether the subscription has pending gap checks, one of which this event may resolve.
+    has_gap_checks: bool,
+    /// For a cursor subscription, its scope and whether it is live. Only then may its events carry a cursor.
+    cursors: Option<(CursorScope, bool)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FanoutProgress {
+    Complete,
+    /// The budget is spent. The `IterationBudget` records where to continue.
+    Partial,
+}
+
+/// One core's live delivery, with buffers that are reused for each event.
+#[derive(Debug)]
+pub struct LiveDelivery {
+    core: CoreId,
+    candidates: Vec<ClassId>,
+    hits: Vec<IndividualMatch>,
+    /// The members of the classes that match the event.
+    members: usize,
+}
+
+impl LiveDelivery {
+    #[must_use]
+    pub fn new(core: CoreId) -> Self {
+        Self { core, candidates: Vec::new(), hits: Vec::new(), members: 0 }
+    }
+
+    /// Continues delivering a batch of live events, within the budget `slice`.
+    pub fn fan_out(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        frames: &mut FrameEncoder,
+        fanout: &FanoutBatch,
+        slice: &mut IterationBudget,
+    ) -> FanoutProgress {
+        let except = fanout.except.and_then(|(core, conn)| (core == self.core).then_some(conn));
+        let events = fanout.batch.len();
+        let mut candidates = std::mem::take(&mut self.candidates);
+        while let Some(index) = slice.next_item(events) {
+            let event = fanout.batch.event(index);
+            candidates.clear();
+            consumers.classes().collect_candidates(&event, &mut candidates);
+            slice.spend(1 + candidates.len());
+            if candidates.is_empty() {
+                continue;
+            }
+            frames.begin_event(Some((fanout.owner, fanout.arrival)));
+            // The events of a batch have consecutive arrival numbers.
+            let arrived = (fanout.owner, fanout.arrival - (events - 1 - index) as u64);
+            if consumers.has_cursor_subscriptions() {
+                consumers.cursor_mut().advance(arrived.0, arrived.1);
+            }
+            self.hits.clear();
+            self.members = 0;
+            let unflushed = consumers.classes().unflushed_count();
+            for &id in &candidates {
+                slice.spend(self.match_class(out, consumers, frames, id, &event, arrived, except));
+            }
+            // A crowd may consist of many small classes, because its filters or tokens differ.
+            let audience = self.members + self.hits.len();
+            if Audience::for_consumer_count(audience) != Audience::Small {
+                consumers.set_consumer_count(unflushed, audience);
+            }
+            if !self.hits.is_empty() {
+                let note = fanout.notes.get(index).copied().unwrap_or_default();
+                with_audience(out, audience, |out| {
+                    self.deliver_individual_matches(
+                        out,
+                        consumers,
+                        frames,
+                        &event,
+                        note,
+                        event_origin(&event, arrived),
+                    );
+                });
+            }
+            if let Some(target) = except {
+                // The target may have fallen behind since it was sent the command.
+                consumers.record_delivered_command(target, &event);
+            }
+        }
+        self.candidates = candidates;
+        if !slice.is_complete(events) {
+            return FanoutProgress::Partial;
+        }
+        consumers.cursor_mut().advance(fanout.owner, fanout.arrival);
+        FanoutProgress::Complete
+    }
+
+    /// If the event matches a class, adds it to the class's pending frames and adds the class's individual
+    /// subscriptions to `hits`. Returns the number of subscriptions examined.
+    #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the reader's state")]
+    fn match_class(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        frames: &mut FrameEncoder,
+        id: ClassId,
+        event: &Event<'_>,
+        arrived: EventArrival,
+        except: Option<ConnId>,
+    ) -> usize {
+        let Some(class) = consumers.classes().class(id) else { return 0 };
+        let &ClassKey { ref filter, ceiling, binding, cursors } = class.key();
+        if !filter.matches(event) {
+            return 0;
+        }
+        let ceiling = filter.granted_ceiling(event, ceiling);
+        for &sub in class.individual_subscriptions() {
+            let Some(subscription) = consumers.subscriptions().get(sub) else { continue };
+            let due = match event.session() {
+                Some(_) => subscription.is_live_for_owner(arrived.0),
+                None => subscription.receives_sessionless_events(),
+            };
+            let conn = subscription.conn();
+            if due && Some(conn) != except {
+                let cursors = cursors.map(|scope| (scope, subscription.is_live()));
+                self.hits.push(IndividualMatch {
+                    conn,
+                    sub,
+                    ceiling,
+                    has_gap_checks: subscription.pending_gap_checks() > 0,
+                    cursors,
+                });
+            }
+        }
+        if cursors.is_some() && binding == Binding::WebSocket {
+            consumers.schedule_cursor_frame(id);
+        }
+        let Some(class) = consumers.classes().class(id) else { return 0 };
+        let (individuals, members) = (class.individual_subscriptions().len(), class.members());
+        if members.is_empty() {
+            return individuals;
+        }
+        self.members += members.len();
+        if let Some(except) = except {
+            let looked_at = individuals + members.len();
+            if members.iter().any(|member| member.conn == except) {
+                deliver_command_except_target(out, consumers, frames, id, event, event_origin(event, arrived), except);
+                return looked_at;
+            }
+        }
+        let at = if class.position_log().is_some() { position_to_log(consumers, event) } else { None };
+        let run = match (binding, cursors) {
+            (Binding::Stream(framing), Some(scope)) => frames.shared_cursor_frame(
+                out,
+                event,
+                framing,
+                ceiling,
+                scope,
+                Some(consumers.cursor_mut().text(scope)),
+            ),
+            _ => frames.shared_frame(out, event, binding, ceiling),
+        };
+        if cursors.is_some() {
+            let origin = event_origin(event, arrived);
+            // Events that can be replayed leave the queue's reserve to replies and commands.
+            consumers.add_pending_frame_with_origin(
+                id,
+                run,
+                origin.map_or_else(|| queue_limit_for(event), |_| QueueShare::Unreserved),
+                at,
+                origin,
+            );
+        } else {
+            consumers.add_pending_frame(id, run, queue_limit_for(event), at);
+        }
+        individuals
+    }
+
+    /// Delivers an event once to each connection in `hits`.
+    fn deliver_individual_matches(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        frames: &mut FrameEncoder,
+        event: &Event<'_>,
+        note: SessionGapState,
+        origin: EventOrigin,
+    ) {
+        // Group by connection, with the highest ceiling first.
+        self.hits.sort_unstable_by_key(|hit| (hit.conn, std::cmp::Reverse(hit.ceiling)));
+        // Looked up once, and only for WebSockets.
+        let mut at = None;
+        let mut rest: &[IndividualMatch] = &self.hits;
+        while let Some(first) = rest.first().copied() {
+            let same = rest.iter().take_while(|hit| hit.conn == first.conn).count();
+            let (mine, others) = rest.split_at(same);
+            rest = others;
+            let Some(binding) = consumers.subscriptions().consumer(first.conn).map(|consumer| consumer.binding())
+            else {
+                continue;
+            };
+            for hit in mine.iter().filter(|hit| hit.has_gap_checks) {
+                consumers.resolve_gap_check(out, hit.sub, event.session(), event.position(), note);
+            }
+            let run = match (binding, first.cursors) {
+                (Binding::Stream(framing), Some((scope, is_live))) => {
+                    let cursor = is_live.then(|| consumers.cursor_mut().text(scope));
+                    frames.shared_cursor_frame(out, event, framing, first.ceiling, scope, cursor)
+                }
+                _ => frames.shared_frame(out, event, binding, first.ceiling),
+            };
+            let at = match binding {
+                Binding::WebSocket => at.get_or_insert_with(|| position_to_log(consumers, event)).as_ref(),
+                Binding::Stream(_) => None,
+            };
+            let subs = mine.iter().map(|hit| hit.sub);
+            if let Some(arrived) = origin
+                && mine.iter().any(|hit| hit.cursors.is_some())
+            {
+                consumers.deliver_or_postpone(out, first.conn, (run, queue_limit_for(event)), arrived, subs, at);
+            } else {
+                consumers.deliver(out, first.conn, run, queue_limit_for(event), subs, at);
+            }
+        }
+    }
+}
+
+fn event_origin(event: &Event<'_>, arrived: EventArrival) -> EventOrigin {
+    event.session().map(|_| arrived)
+}
+
+/// Returns an event's interned session name and position, if a `closing` frame can report them.
+fn position_to_log(consumers: &mut Consumers, event: &Event<'_>) -> Option<(Arc<str>, Position)> {
+    let (session, position) = (event.session()?, event.position()?);
+    Some((consumers.interned_name(session)?, position))
+}
+
+/// Strips sensitive content from up to `bytes` more bytes of a large event, for each ceiling that needs it. Returns
+/// whether all versions are ready.
+pub fn continue_redaction(
+    consumers: &Consumers,
+    frames: &mut FrameEncoder,
+    fanout: &FanoutBatch,
+    mut bytes: usize,
+) -> bool {
+    if fanout.batch.len() != 1 {
+        return true;
+    }
+    let event = fanout.batch.event(0);
+    let arrived = (fanout.owner, fanout.arrival);
+    let mut candidates = Vec::new();
+    consumers.classes().collect_candidates(&event, &mut candidates);
+    candidates.into_iter().all(|id| {
+        consumers.classes().class(id).is_none_or(|class| {
+            let ClassKey { filter, ceiling, .. } = class.key();
+            let ceiling = filter.granted_ceiling(&event, *ceiling);
+            event.capture() <= ceiling
+                || !filter.matches(&event)
+                || frames.continue_lowering(arrived, &event, ceiling, &mut bytes)
+        })
+    })
+}
+
+/// Delivers a command to each member of a class except its target, which already has a copy.
+fn deliver_command_except_target(
+    out: &mut dyn Outbox,
+    consumers: &mut Consumers,
+    frames: &mut FrameEncoder,
+    id: ClassId,
+    event: &Event<'_>,
+    origin: EventOrigin,
+    except: ConnId,
+) {
+    let Some(class) = consumers.classes().class(id) else { return };
+    let &ClassKey { ref filter, ceiling, binding, cursors } = class.key();
+    let ceiling = filter.granted_ceiling(event, ceiling);
+    // The flush may turn members into individuals, which must get the command too.
+    let members: Vec<_> = class.members().iter().copied().filter(|member| member.conn != except).collect();
+    consumers.flush_class(out, id);
+    let run = frames.shared_frame(out, event, binding, ceiling);
+    with_audience(out, members.len(), |out| {
+        for GroupMember { conn, key } in members {
+            // Commands have no position, so they can bypass the class's log and offset.
+            let is_queued = match origin.filter(|_| cursors.is_some()) {
+                Some(arrived) => consumers.deliver_or_postpone(
+                    out,
+                    conn,
+                    (run, queue_limit_for(event)),
+                    arrived,
+                    std::iter::once(key),
+                    None,
+                ),
+                None => consumers.deliver(out, conn, run, queue_limit_for(event), std::iter::empty(), None),
+            };
+            if !is_queued {
+                // A consumer that is behind or has a pending `dropped` notice cannot stay a member.
+                consumers.update_first_subscription_membership(out, conn);
+            }
+        }
+    });
+}

@@ -1,0 +1,351 @@
+//! The reader: registers this core's subscriptions with the owners and delivers events to them.
+//!
+//! This file starts and ends delivery, once [`registration`] has registered a subscription. [`consumers`] groups
+//! subscriptions into classes and fills their write queues, [`live_delivery`] delivers live events, and [`replay`] delivers
+//! buffered events. Requests to owners are appended to [`RelayMailQueue`].
+
+pub mod consumer;
+pub mod consumers;
+mod cursor_replay;
+pub mod delivery_class;
+pub mod describe;
+mod heartbeat;
+pub mod live_delivery;
+mod page_delivery;
+mod page_limiter;
+pub mod positions;
+pub(crate) mod registration;
+pub mod replay;
+pub mod replay_dedup;
+pub mod subscription;
+pub mod subscriptions;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::{ConnId, CoreId, Outbox, Work};
+use crate::ops::metrics::CoreMetrics;
+use crate::protocol::binding::Binding;
+use crate::protocol::inbound_queue::IterationBudget;
+use crate::protocol::principal::TokenLapse;
+use crate::wire::{sse, websocket};
+
+use crate::relay::event::{Event, Parser};
+use crate::relay::frames::FrameEncoder;
+use crate::relay::mail::replay_page::{Page, PageItem};
+use crate::relay::mail::{FanoutBatch, OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::shared::Shared;
+use consumer::Consumer;
+use consumers::Consumers;
+use heartbeat::CursorHeartbeat;
+use live_delivery::{FanoutProgress, LiveDelivery};
+use replay::ReplayDelivery;
+use subscription::Subscription;
+use subscriptions::Subscriptions;
+
+#[derive(Debug)]
+pub struct Fanout {
+    core: CoreId,
+    shared: Arc<Shared>,
+    metrics: Arc<CoreMetrics>,
+    consumers: Consumers,
+    live: LiveDelivery,
+    replays: ReplayDelivery,
+    frames: FrameEncoder,
+    heartbeat: CursorHeartbeat,
+    /// Subscriptions that their owners have registered, and that are not yet confirmed to their clients.
+    registered: VecDeque<SubRef>,
+}
+
+impl Fanout {
+    #[must_use]
+    pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+        Self {
+            consumers: Consumers::new(Arc::clone(&shared), Arc::clone(&metrics)),
+            live: LiveDelivery::new(core),
+            replays: ReplayDelivery::new(Arc::clone(&shared), Arc::clone(&metrics)),
+            frames: FrameEncoder::default(),
+            heartbeat: CursorHeartbeat::default(),
+            core,
+            registered: VecDeque::new(),
+            shared,
+            metrics,
+        }
+    }
+
+    pub fn reload(&mut self, shared: &Arc<Shared>) {
+        self.shared = Arc::clone(shared);
+        self.consumers.reload(shared);
+        self.replays.reload(shared);
+    }
+
+    /// Returns the next subscription that its owners have registered. The caller must confirm it to the client, then
+    /// call [`Fanout::begin_delivery`].
+    pub fn take_registered_subscription(&mut self) -> Option<SubRef> {
+        self.registered.pop_front()
+    }
+
+    pub fn take_disconnected(&mut self) -> Option<ConnId> {
+        self.consumers.take_disconnected()
+    }
+
+    pub fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
+        self.consumers.subscriptions_mut().add_consumer(conn, binding);
+    }
+
+    #[must_use]
+    pub fn subscriptions(&self) -> &Subscriptions {
+        self.consumers.subscriptions()
+    }
+
+    #[must_use]
+    pub const fn consumers(&self) -> &Consumers {
+        &self.consumers
+    }
+
+    /// Decides whether a WebSocket stays unread until its replays have ended. If so, it is resumed then.
+    pub(crate) fn pause_for_replays(&mut self, conn: ConnId) -> bool {
+        self.consumers.pause_for_replays(conn)
+    }
+
+    pub fn next_deadline(&self) -> Option<Deadline> {
+        self.heartbeat.next_deadline()
+    }
+
+    /// Returns whether no heartbeat query is in flight.
+    pub fn is_idle(&self) -> bool {
+        self.heartbeat.is_idle()
+    }
+
+    /// Advances the cursors of quiet consumers. Call this right after [`Fanout::flush_classes`].
+    pub fn send_heartbeats(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
+        if self.heartbeat.next_deadline().is_some() {
+            self.heartbeat.send_due_heartbeats(out, sent, &mut self.consumers, &self.shared);
+        }
+    }
+
+    pub fn on_drain(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
+        self.heartbeat.on_drain(sent, &self.shared);
+        self.consumers.on_drain(out);
+    }
+
+    /// Handles an owner's reply to a heartbeat query.
+    pub fn on_heartbeat_response(&mut self, now: Now, owner: CoreId, arrival: u64) {
+        self.advance_cursor(owner, arrival);
+        self.heartbeat.on_owner_response(now, &mut self.consumers, &self.shared);
+    }
+
+    /// Records that this core has received all of an owner's events up to `arrival`.
+    fn advance_cursor(&mut self, owner: CoreId, arrival: u64) {
+        self.consumers.cursor_mut().advance(owner, arrival);
+    }
+
+    /// Handles an owner's confirmation of a subscription.
+    pub fn on_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
+        self.advance_cursor(owner, arrival);
+        let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
+        if subscription.on_registered(owner, arrival) {
+            self.shared.counts.streams.fetch_add(usize::from(subscription.id().is_none()), Ordering::Relaxed);
+            // Count it only now, so that a client that sees the count can rely on the next event being delivered.
+            self.shared.counts.subscribers.fetch_add(1, Ordering::Relaxed);
+            self.metrics.subscriptions.raise(1);
+            self.registered.push_back(sub);
+        }
+    }
+
+    /// Starts delivery for a subscription that has been confirmed to its client.
+    pub fn begin_delivery(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
+        let Some(subscription) = self.consumers.begin_subscription(sub) else { return };
+        let (conn, has_replay) = (subscription.conn(), subscription.replay_priority().is_some());
+        if subscription.ignores_last_event_id()
+            && let Some(Binding::Stream(framing)) =
+                self.subscriptions().consumer(conn).map(|consumer| consumer.binding())
+        {
+            let mut comment = Vec::new();
+            sse::encode_comment(&mut comment, framing, b"last-event-id-ignored expected SESSION:EPOCH:SEQ");
+            self.consumers.push_frame(out, conn, &comment);
+        }
+        if self.consumers.uses_cursors(sub) {
+            self.consumers.start_cursor_replay(out, sub);
+        }
+        self.consumers.update_membership(out, sub);
+        // Finding the next replay visits all subscriptions of the connection, which may have thousands.
+        if has_replay {
+            self.continue_replay(out, sent, conn);
+        }
+    }
+
+    fn continue_replay(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
+        self.replays.continue_replay(out, &mut self.consumers, sent, conn);
+    }
+
+    /// Ends a subscription, and starts the connection's next replay if one was waiting.
+    pub fn unsubscribe(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
+        let Some(conn) = self.remove_subscription(out, sent, sub) else { return };
+        self.consumers.update_first_subscription_membership(out, conn);
+        self.continue_replay(out, sent, conn);
+    }
+
+    /// Removes a subscription, and withdraws its filter from the owners if no other uses it. Returns its connection.
+    fn remove_subscription(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) -> Option<ConnId> {
+        let (subscription, interest) = self.consumers.remove_subscription(out, sub)?;
+        if let Some(interest) = interest {
+            for owner in subscription.watched_owners().iter() {
+                sent.push_back((owner, RelayMail::Owner(OwnerInput::Withdraw { interest: Arc::clone(&interest) })));
+            }
+        }
+        Some(subscription.conn())
+    }
+
+    pub fn remove_consumer(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
+        // Remove the consumer first, so that removing its subscriptions does not carry over positions that can no
+        // longer be reported.
+        let Some(consumer) = self.consumers.subscriptions_mut().remove_consumer(conn) else { return };
+        self.consumers.clear_pause(conn);
+        for sub in consumer.subscriptions() {
+            self.remove_subscription(out, sent, *sub);
+        }
+        if let Some(positions) = consumer.position_log() {
+            self.shared.update_reserved_bytes(&self.metrics, positions.charged_bytes(), 0);
+        }
+        if consumer.delivered_commands().is_some() {
+            self.shared.update_reserved_bytes(&self.metrics, consumer.command_bytes(), 0);
+        }
+    }
+
+    /// Handles an empty write queue: sends any `dropped` notice or missed cursor, lets the subscription become a class
+    /// member again, and continues a replay.
+    pub fn on_write_queue_drained(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
+        let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(conn) else { return };
+        if consumer.has_ended() {
+            return;
+        }
+        if consumer.has_unreported_drops() {
+            consumer.push_dropped_notice(|conn, bytes, mark| out.push(conn, bytes, mark));
+        }
+        if consumer.take_deferred_cursor() {
+            self.consumers.flush_classes(out);
+            self.consumers.send_cursor(out, conn);
+        }
+        self.consumers.update_first_subscription_membership(out, conn);
+        if self.consumers.subscriptions_mut().on_write_queue_drained(conn) {
+            self.continue_replay(out, sent, conn);
+        }
+    }
+
+    pub fn deliver_batch(
+        &mut self,
+        out: &mut dyn Outbox,
+        fanout: &FanoutBatch,
+        slice: &mut IterationBudget,
+    ) -> FanoutProgress {
+        self.replays.record_live_arrival(fanout.owner, fanout.arrival);
+        self.live.fan_out(out, &mut self.consumers, &mut self.frames, fanout, slice)
+    }
+
+    /// Continues stripping sensitive content from a large event. Returns whether all needed versions are ready.
+    pub fn continue_redaction(&mut self, fanout: &FanoutBatch) -> bool {
+        live_delivery::continue_redaction(&self.consumers, &mut self.frames, fanout, self.shared.budgets.lowered_bytes)
+    }
+
+    pub fn flush_classes(&mut self, out: &mut dyn Outbox) {
+        self.consumers.flush_classes(out);
+    }
+
+    /// Lets other replays continue after a subscription's page has failed to arrive.
+    pub(crate) fn abandon_page(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
+        self.replays.abandon_page(out, &mut self.consumers, sent, sub);
+    }
+
+    /// Handles a replay page, or the result of an owner's check while it registered a cursor subscription.
+    pub fn on_page(
+        &mut self,
+        out: &mut dyn Outbox,
+        sent: &mut RelayMailQueue,
+        parser: &mut Parser,
+        owner: CoreId,
+        sub: SubRef,
+        page: Page,
+    ) {
+        self.advance_cursor(owner, page.arrival);
+        if let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub)
+            && !subscription.is_registered()
+        {
+            return match page.items[..] {
+                [PageItem::Gap(reason)] => subscription.record_gap(reason),
+                [PageItem::Uncached] => subscription.mark_needs_archive(),
+                _ => subscription.mark_owner_up_to_date(owner),
+            };
+        }
+        self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, sub, page);
+    }
+
+    pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
+        self.consumers.push_frame(out, conn, bytes)
+    }
+
+    /// Queues a command for its target, after the target's pending events unless it is far behind (§7). Returns whether
+    /// it was queued.
+    pub fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> bool {
+        if self.consumers.has_too_many_commands(conn) {
+            self.consumers.disconnect_slow(out, conn);
+            return false;
+        }
+        let first = self.consumers.subscriptions().for_connection(conn).first().copied();
+        if let Some(class) = first.and_then(|sub| self.consumers.subscriptions().get(sub)).map(Subscription::class) {
+            self.consumers.flush_class(out, class);
+        }
+        let mut bytes = Vec::new();
+        websocket::frame::encode_text(&mut bytes, command.raw());
+        let taken = self.consumers.push_command(out, conn, &bytes);
+        if taken {
+            self.consumers.record_delivered_command(conn, command);
+        }
+        taken
+    }
+
+    pub fn disconnect_slow(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        self.consumers.disconnect_slow(out, conn);
+    }
+
+    /// Closes a consumer after its queued data, telling it when to reconnect.
+    pub fn close_gracefully(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        self.consumers.close_gracefully(out, conn, true);
+    }
+
+    /// Closes a limited number of consumers for shutdown, each after its queued data.
+    pub fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
+        self.consumers.flush_classes(out);
+        let most = self.shared.budgets.goodbyes;
+        let open = self.consumers.subscriptions().consumers().filter(|(_, consumer)| !consumer.has_ended());
+        let mut some: Vec<ConnId> = open.map(|(conn, _)| conn).take(most + 1).collect();
+        let work = if some.len() > most { Work::Left } else { Work::Idle };
+        some.truncate(most);
+        let is_gradual = !self.shared.limits.drain_spread.is_zero();
+        for conn in some {
+            // Clients without a cursor get a reconnect delay only on request, because some reject the `retry` line.
+            let with_retry_delay =
+                is_gradual || self.subscriptions().consumer(conn).is_some_and(Consumer::uses_cursors);
+            self.consumers.send_cursor(out, conn);
+            self.consumers.close_gracefully(out, conn, with_retry_delay);
+        }
+        work
+    }
+
+    pub(super) fn close_for_lapsed_token(&mut self, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
+        self.consumers.close_for_lapsed_token(out, conn, lapse);
+    }
+
+    #[cfg(test)]
+    pub(in crate::relay) fn check_invariants(&self) {
+        self.consumers.check_invariants();
+    }
+
+    #[cfg(test)]
+    pub(in crate::relay) fn check_empty(&self) {
+        assert!(self.registered.is_empty() && self.replays.is_idle());
+        self.consumers.check_empty();
+    }
+}

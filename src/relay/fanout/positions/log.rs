@@ -1,0 +1,246 @@
+//! A log of event positions by their offsets in one byte stream (protocol §6.6).
+//!
+//! Given how many bytes a connection has sent, the log yields the last position of each session. A partly sent frame
+//! counts as sent, because the engine always finishes it.
+//!
+//! Records that every connection has sent are *compacted* into a map from key to latest position. Finding them requires
+//! checking every connection, so it is done only when the log has doubled ([`PositionLog::needs_compaction`]).
+//!
+//! Positions adopted from another log all get the same offset, and a counter keeps their order.
+//!
+//! Invariants:
+//! - Records are sorted by offset, and follow all compacted entries.
+//! - Only the entries of one frame share a [`LogOrder`], so the order is deterministic.
+//! - The map holds at most twice `keys_max` keys, and keeps the latest.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
+use std::ops::Range;
+
+use crate::base::footprint;
+use crate::relay::event::Position;
+
+/// A log is compacted from this many records per connection, so that the log of a single consumer stays small.
+const RECORDS_PER_CONNECTION: usize = 4;
+/// The smallest log that is compacted if it has many connections. It is small in tests, so that the simulation reaches
+/// it.
+const COMPACTION_RECORDS_MIN: usize = if cfg!(test) { 8 } else { 128 };
+
+/// The order of a position in its log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogOrder {
+    /// The offset at which the frame ended, or at which the position was adopted.
+    pub end: u64,
+    /// The serial number of an adopted position, otherwise 0.
+    adopted: u64,
+}
+
+#[derive(Debug, Clone)]
+struct PositionRecord<K> {
+    frame: Range<u64>,
+    key: K,
+    position: Position,
+}
+
+#[derive(Debug)]
+pub struct PositionLog<K> {
+    records: VecDeque<PositionRecord<K>>,
+    compacted: HashMap<K, (LogOrder, Position)>,
+    adopted: u64,
+    keys_max: usize,
+    /// The number of records that the last compaction left.
+    uncompacted: usize,
+}
+
+impl<K: Hash + Ord + Clone> PositionLog<K> {
+    /// Creates an empty log that retains at least the latest `keys_max` keys.
+    #[must_use]
+    pub fn new(keys_max: usize) -> Self {
+        Self { records: VecDeque::new(), compacted: HashMap::new(), adopted: 0, keys_max, uncompacted: 0 }
+    }
+
+    /// Records that the bytes `frame` of the stream hold the event at `position`.
+    pub fn push(&mut self, frame: Range<u64>, key: K, position: Position) {
+        debug_assert!(self.records.back().is_none_or(|last| last.frame.start <= frame.start));
+        self.records.push_back(PositionRecord { frame, key, position });
+    }
+
+    /// Returns whether it is time to check how far the log's `connections` have got, and to compact it.
+    #[must_use]
+    pub fn needs_compaction(&self, connections: usize) -> bool {
+        let least = COMPACTION_RECORDS_MIN.min(RECORDS_PER_CONNECTION * connections.max(1));
+        self.records.len() >= least.max(2 * self.uncompacted)
+    }
+
+    /// Returns the memory used in bytes, excluding what the keys point to.
+    #[must_use]
+    pub fn footprint(&self) -> usize {
+        self.records.capacity() * size_of::<PositionRecord<K>>()
+            + footprint::hash_table_bytes::<(K, (LogOrder, Position))>(self.compacted.capacity())
+    }
+
+    /// Compacts the records that end at or before `offset`, which every connection must have sent.
+    pub fn compact(&mut self, offset: u64) {
+        while self.records.front().is_some_and(|record| record.frame.end <= offset) {
+            let Some(PositionRecord { frame, key, position }) = self.records.pop_front() else { break };
+            let is_superseded = self.records.front().is_some_and(|next| next.frame.end <= offset && next.key == key);
+            if !is_superseded {
+                self.insert_compacted(LogOrder { end: frame.end, adopted: 0 }, key, position);
+            }
+        }
+        self.records.shrink_to(COMPACTION_RECORDS_MIN.max(4 * self.records.len()));
+        self.uncompacted = self.records.len();
+    }
+
+    fn insert_compacted(&mut self, when: LogOrder, key: K, position: Position) {
+        self.compacted.insert(key, (when, position));
+        if self.compacted.len() > 2 * self.keys_max {
+            let mut all: Vec<LogOrder> = self.compacted.values().map(|(when, _)| *when).collect();
+            let oldest_kept = all.len() - self.keys_max;
+            let (_, limit, _) = all.select_nth_unstable(oldest_kept);
+            let limit = *limit;
+            self.compacted.retain(|_, (when, _)| *when >= limit);
+        }
+    }
+
+    /// Adds sent positions from another log, as if they had been sent at `offset` of this stream.
+    pub fn import_sent_positions(&mut self, offset: u64, sent_to: impl IntoIterator<Item = (K, (LogOrder, Position))>) {
+        let mut sent_to: Vec<_> = sent_to.into_iter().collect();
+        sent_to.sort_unstable_by(|(key, (when, _)), (other, (then, _))| when.cmp(then).then_with(|| key.cmp(other)));
+        for (key, (_, position)) in sent_to {
+            if self.compacted.get(&key).is_none_or(|(when, _)| when.end <= offset) {
+                self.adopted += 1;
+                self.insert_compacted(LogOrder { end: offset, adopted: self.adopted }, key, position);
+            }
+        }
+    }
+
+    /// Returns each key's latest position among the frames that end after `since` and begin before `sent_to`.
+    #[must_use]
+    pub fn sent_positions(&self, since: u64, sent_to: u64) -> HashMap<K, (LogOrder, Position)> {
+        let mut newest: HashMap<K, (LogOrder, Position)> = self
+            .compacted
+            .iter()
+            .filter(|(_, (when, _))| when.end > since && when.end <= sent_to)
+            .map(|(key, at)| (key.clone(), *at))
+            .collect();
+        let begun = self.records.iter().take_while(|record| record.frame.start < sent_to);
+        for record in begun.filter(|record| record.frame.end > since) {
+            newest.insert(record.key.clone(), (LogOrder { end: record.frame.end, adopted: 0 }, record.position));
+        }
+        newest
+    }
+
+    /// Returns the records of the frames that begin at or after `sent_to`.
+    pub fn unsent_records(&self, sent_to: u64) -> impl Iterator<Item = (Range<u64>, &K, Position)> {
+        let first = self.records.partition_point(|record| record.frame.start < sent_to);
+        self.records.iter().skip(first).map(|record| (record.frame.clone(), &record.key, record.position))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn position_at(seq: u64) -> Position {
+        Position { epoch: 0, seq }
+    }
+
+    fn logged_position(end: u64, seq: u64) -> (LogOrder, Position) {
+        (LogOrder { end, adopted: 0 }, position_at(seq))
+    }
+
+    #[test]
+    fn the_sent_offset_selects_the_last_positions() {
+        let mut log = PositionLog::new(10);
+        log.push(0..100, "a", position_at(1));
+        log.push(100..200, "b", position_at(7));
+        // Bytes 200 to 250 have no position.
+        log.push(250..300, "a", position_at(2));
+        assert_eq!(
+            log.sent_positions(0, 250),
+            HashMap::from([("a", logged_position(100, 1)), ("b", logged_position(200, 7))])
+        );
+        log.compact(200);
+        assert_eq!(log.records.len(), 1);
+        assert_eq!(
+            log.sent_positions(0, 250),
+            HashMap::from([("a", logged_position(100, 1)), ("b", logged_position(200, 7))])
+        );
+        let begun = log.sent_positions(0, 251);
+        assert_eq!(
+            begun,
+            HashMap::from([("a", logged_position(300, 2)), ("b", logged_position(200, 7))]),
+            "a partly sent frame should count as sent"
+        );
+        assert_eq!(
+            log.sent_positions(0, 300),
+            HashMap::from([("a", logged_position(300, 2)), ("b", logged_position(200, 7))])
+        );
+        assert_eq!(
+            log.sent_positions(150, 250),
+            HashMap::from([("b", logged_position(200, 7))]),
+            "only frames after the consumer joined should count"
+        );
+        assert_eq!(log.unsent_records(200).map(|(frame, ..)| frame).collect::<Vec<_>>(), vec![250..300; 1]);
+        assert_eq!(log.unsent_records(251).count(), 0, "a partly sent frame should not count as unsent");
+    }
+
+    #[test]
+    fn the_log_stays_small_if_its_only_connection_keeps_up() {
+        let mut log = PositionLog::new(10);
+        for seq in 0..100 {
+            log.push(seq * 10..seq * 10 + 10, "a", position_at(seq));
+            if log.needs_compaction(1) {
+                log.compact(seq * 10);
+            }
+            assert!(log.records.len() < RECORDS_PER_CONNECTION, "{} records", log.records.len());
+            assert_eq!(log.sent_positions(0, seq * 10).get("a").map(|(_, at)| at.seq), seq.checked_sub(1));
+        }
+    }
+
+    #[test]
+    fn compaction_is_due_only_after_the_log_doubles() {
+        let mut log = PositionLog::new(4);
+        let mut looks = Vec::new();
+        for end in 1..=1000 {
+            log.push(end - 1..end, "a", position_at(end));
+            if log.needs_compaction(1000) {
+                looks.push(end);
+                log.compact(0);
+            }
+        }
+        assert_eq!(looks, [8, 16, 32, 64, 128, 256, 512]);
+        log.compact(u64::MAX);
+        assert_eq!((log.records.len(), log.needs_compaction(1000)), (0, false));
+        assert_eq!(log.sent_positions(0, u64::MAX), HashMap::from([("a", logged_position(1000, 1000))]));
+    }
+
+    #[test]
+    fn compaction_keeps_the_most_recent_keys() {
+        let mut log = PositionLog::new(4);
+        for key in 0..100u64 {
+            log.push(key..key + 1, key, position_at(key));
+        }
+        log.compact(u64::MAX);
+        let sent_to = log.sent_positions(0, u64::MAX);
+        assert!(sent_to.len() <= 8);
+        assert!((96..100).all(|key| sent_to.contains_key(&key)));
+    }
+
+    #[test]
+    fn importing_too_many_positions_keeps_the_most_recent() {
+        let mut class = PositionLog::new(100);
+        for key in 0..100u64 {
+            // Not in the order of the keys.
+            class.push(key..key + 1, key * 37 % 100, position_at(key));
+        }
+        let mut own = PositionLog::new(4);
+        own.import_sent_positions(7, class.sent_positions(0, u64::MAX));
+        let mut sent_to: Vec<(LogOrder, Position)> = own.sent_positions(0, u64::MAX).into_values().collect();
+        sent_to.sort_unstable();
+        assert!((4..=8).contains(&sent_to.len()));
+        let newest: Vec<Position> = sent_to.iter().rev().take(4).map(|(_, position)| *position).collect();
+        assert_eq!(newest, [position_at(99), position_at(98), position_at(97), position_at(96)]);
+    }
+}

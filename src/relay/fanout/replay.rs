@@ -1,0 +1,244 @@
+//! The reader's side of a replay: requests pages from one owner after another (protocol §3, §9; `relay/replay/`).
+//!
+//! An owner's next page is requested when the write queue has drained and the connection's turn has come
+//! (`page_limiter.rs`). A connection's replays run one at a time, and skip events that another of its subscriptions
+//! delivers (`replay_dedup.rs`).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::engine::service::{ConnId, CoreId, Outbox};
+use crate::ops::metrics::CoreMetrics;
+use crate::protocol::paging::PageStep;
+
+use crate::relay::event::Parser;
+use crate::relay::fanout::consumer::Consumer;
+use crate::relay::fanout::consumers::Consumers;
+use crate::relay::fanout::page_delivery::PageDelivery;
+use crate::relay::fanout::page_limiter::PageRequestLimiter;
+use crate::relay::fanout::subscription::ReplayPriority;
+use crate::relay::filter::Filter;
+use crate::relay::frames::FrameEncoder;
+use crate::relay::mail::read_progress::ReadProgress;
+use crate::relay::mail::replay_page::{Page, PageBuffers, PageItem, PageRequest, PageRequester};
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::shared::Shared;
+
+const PAGE_MEMORY_KEPT: usize = 4;
+
+/// One core's replay delivery, with buffers that are reused for each page.
+#[derive(Debug)]
+pub struct ReplayDelivery {
+    shared: Arc<Shared>,
+    metrics: Arc<CoreMetrics>,
+    frames: Vec<u8>,
+    /// The buffers of delivered pages, for the next requests.
+    memory: Vec<PageBuffers>,
+    /// How often a replay has let the others of its connection go first.
+    yields: u64,
+    turns: PageRequestLimiter,
+    /// For each owner, the arrival number of the last live event that this core has received.
+    newest_live: Box<[u64]>,
+}
+
+impl ReplayDelivery {
+    #[must_use]
+    pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+        let (turns, newest_live) =
+            (PageRequestLimiter::new(shared.budgets.pages_in_flight()), vec![0; shared.owners.cores()].into());
+        Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, turns, newest_live }
+    }
+
+    /// Records that this core has begun to deliver an owner's events up to `arrival`.
+    pub(super) fn record_live_arrival(&mut self, owner: CoreId, arrival: u64) {
+        if let Some(newest) = self.newest_live.get_mut(usize::from(owner.0)) {
+            *newest = arrival;
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_idle(&self) -> bool {
+        self.turns.is_idle()
+    }
+
+    pub fn reload(&mut self, shared: &Arc<Shared>) {
+        self.shared = Arc::clone(shared);
+    }
+
+    /// Advances a connection's current replay, if any: requests the next page when it is due, or ends the replay.
+    pub fn continue_replay(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        sent: &mut RelayMailQueue,
+        conn: ConnId,
+    ) {
+        while let Some(sub) = consumers.subscriptions().current_replay(conn) {
+            if consumers.subscriptions().consumer(conn).is_none_or(Consumer::has_ended) {
+                return;
+            }
+            let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
+            let class = subscription.class();
+            if subscription.replay_mut().is_some_and(|replay| replay.paging.is_finished()) {
+                subscription.queue_next_owner(&self.newest_live);
+            }
+            let Some(replay) = subscription.replay_mut() else { return };
+            let uses_cursors = replay.cursors.is_some();
+            // An owner's first page does not wait for a drain, and owners can fall behind again and again.
+            if uses_cursors && !replay.paging.is_finished() && out.queued_bytes(conn) > self.shared.limits.page_bytes()
+            {
+                return out.notify_drained(conn);
+            }
+            // In a cluster, a page for positions may have to wait for NATS, which must not hold up other replays.
+            let takes_turns = uses_cursors || !self.shared.limits.cluster;
+            if takes_turns && replay.paging.can_request_page() && !self.turns.acquire_or_queue(conn, sub) {
+                return;
+            }
+            match replay.paging.next_step() {
+                PageStep::Ask(owner, progress) => {
+                    replay.turn = ReplayPriority::Running;
+                    let Some(class) = consumers.classes().class(class) else { return };
+                    return request_page(
+                        sent,
+                        owner,
+                        (sub, &class.key().filter),
+                        progress,
+                        self.memory.pop().unwrap_or_default(),
+                    );
+                }
+                PageStep::Wait => return,
+                PageStep::Over if uses_cursors => consumers.on_all_owners_replayed(out, sub),
+                PageStep::Over if replay.live => {
+                    consumers.end_replay(out, sub);
+                    consumers.update_membership(out, sub);
+                }
+                PageStep::Over => {
+                    if consumers.subscriptions_mut().consumer_mut(conn).is_some_and(Consumer::end_delivery) {
+                        out.complete_event_stream(conn, b": replay-complete\n\n");
+                    }
+                    return;
+                }
+            }
+        }
+        if let Some(consumer) = consumers.subscriptions_mut().consumer_mut(conn)
+            && consumer.delivered_commands().is_some()
+        {
+            self.shared.update_reserved_bytes(&self.metrics, consumer.command_bytes(), 0);
+            consumer.clear_delivered_commands();
+        }
+    }
+
+    /// Queues a page's frames for its subscription. The owner's next page is requested once they have drained.
+    #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the reader's state")]
+    pub fn on_page(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        frames: &mut FrameEncoder,
+        sent: &mut RelayMailQueue,
+        parser: &mut Parser,
+        owner: CoreId,
+        sub: SubRef,
+        mut page: Page,
+    ) {
+        let mut next = page.next.take();
+        let subscription = consumers.subscriptions().get(sub);
+        // A page that moves from owner to owner is filled first, so that short sessions do not cost a write each.
+        if let Some(class) = subscription.and_then(|subscription| consumers.classes().class(subscription.class()))
+            && page.size_bytes() < self.shared.limits.page_bytes() / 2
+            && subscription
+                .and_then(|own| consumers.subscriptions().consumer(own.conn()))
+                .is_some_and(|own| !own.has_ended())
+            && let Some(progress) = next.take_if(|next| next.next_owner().is_some_and(|next| next != owner))
+        {
+            let memory = PageBuffers { items: page.items, bytes: page.bytes };
+            return request_page(sent, owner, (sub, &class.key().filter), progress, memory);
+        }
+        self.turns.release(sub);
+        // The owner has already counted the page's deferred gap checks. Those that are not stored are subtracted again.
+        let mut unstored = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
+        if subscription.is_some() {
+            let owners = &self.shared.owners;
+            if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, (owner, owners), sub)
+            {
+                unstored -= delivery.deliver(frames, parser, &self.metrics);
+            }
+            self.continue_after_page(out, consumers, sent, owner, sub, next);
+        }
+        if unstored > 0 {
+            self.shared.counts.judgements.fetch_sub(unstored, Ordering::Relaxed);
+        }
+        if self.memory.len() < PAGE_MEMORY_KEPT {
+            self.memory.push(page.into_buffers(self.shared.limits.page_bytes()));
+        }
+        while let Some(conn) = self.turns.next_waiting() {
+            self.continue_replay(out, consumers, sent, conn);
+        }
+    }
+
+    /// Ends the turn of a subscription whose page will not arrive.
+    pub(super) fn abandon_page(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        sent: &mut RelayMailQueue,
+        sub: SubRef,
+    ) {
+        self.turns.release(sub);
+        while let Some(conn) = self.turns.next_waiting() {
+            self.continue_replay(out, consumers, sent, conn);
+        }
+    }
+
+    fn continue_after_page(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        sent: &mut RelayMailQueue,
+        owner: CoreId,
+        sub: SubRef,
+        mut next: Option<ReadProgress>,
+    ) {
+        consumers.fit_page_request_to_memory(sub, next.as_mut());
+        let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
+        let conn = subscription.conn();
+        let Some(replay) = subscription.replay_mut() else { return };
+        let has_ended_round = next.as_ref().is_some_and(ReadProgress::is_between_rounds);
+        let (uses_cursors, has_more) = (replay.cursors.is_some(), replay.paging.on_page(next));
+        // An owner that gets events faster than the consumer reads must not keep the others waiting.
+        if has_ended_round {
+            replay.paging.rotate();
+            if replay.can_yield() {
+                self.yields += 1;
+                replay.turn = ReplayPriority::Yielded(self.yields);
+            }
+        }
+        // After a joint read, each owner still has to catch up.
+        if !has_more && !std::mem::take(&mut replay.is_joint) {
+            subscription.on_owner_replayed(owner);
+        }
+        if has_ended_round || (uses_cursors && !has_more) {
+            subscription.queue_next_owner(&self.newest_live);
+        }
+        consumers.charge_replay_growth(sub);
+        if has_more {
+            out.notify_drained(conn);
+        } else {
+            self.continue_replay(out, consumers, sent, conn);
+        }
+    }
+}
+
+/// Sends a page request to `owner`, unless the read has moved on to another owner.
+fn request_page(
+    sent: &mut RelayMailQueue,
+    owner: CoreId,
+    (sub, filter): (SubRef, &Arc<Filter>),
+    progress: ReadProgress,
+    memory: PageBuffers,
+) {
+    let owner = progress.next_owner().unwrap_or(owner);
+    let request =
+        PageRequest { requester: PageRequester::Subscription(sub), filter: Arc::clone(filter), progress, memory };
+    sent.push_back((owner, RelayMail::Owner(OwnerInput::ReadPage(Box::new(request)))));
+}

@@ -1,0 +1,297 @@
+//! Sends and dispatches the messages between the relay's components, on this core and across cores.
+//!
+//! Invariants:
+//! - Messages for the reader ([`RelayMail::is_for_fanout`]) are handled in order, even if that takes several event loop
+//!   iterations.
+//! - A WebSocket that waits for a reply is resumed only after the reply has been queued.
+
+mod archive;
+pub(crate) mod cluster;
+
+use tracing::warn;
+
+use crate::engine::service::{ConnId, CoreId, Mail, Outbox, Post};
+use crate::ops::metrics::EvictionCause;
+use crate::protocol::binding::sse_response_start;
+use crate::protocol::shares::ACTIVITY;
+
+use crate::relay::fanout::consumers::SubscriptionSpec;
+use crate::relay::fanout::live_delivery::FanoutProgress;
+use crate::relay::fanout::registration::RequiredOwners;
+use crate::relay::frames::message;
+use crate::relay::ingest::session_cap::{DeferredReply, PendingEvictions, SessionCapAction};
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::replay_page::PageRequester;
+use crate::relay::mail::{OwnerInput, RelayMail};
+use crate::relay::{Relay, history, owner};
+
+/// Maximum evictions and responses per event loop iteration for the session limit.
+const EVICTION_STEPS_PER_TURN: usize = 512;
+
+impl Relay {
+    /// Sends all queued outgoing messages in order. A message to this core is received at once.
+    pub(super) fn send_outgoing(&mut self, out: &mut dyn Post<RelayMail>) {
+        while let Some((to, mut mail)) = self.sent.pop_front() {
+            if self.cluster.is_some() {
+                let Some(local) = self.intercept_for_cluster(to, mail) else { continue };
+                mail = local;
+            }
+            match &mail {
+                _ if to == self.core => self.receive_mail(out, to, mail),
+                RelayMail::Owner(OwnerInput::Events(_)) => out.mail_ingest(to, mail),
+                // These need no capacity check: they are replies, withdrawals, or requests of which a connection has
+                // only one in flight.
+                RelayMail::Owner(_) => out.mail_ingest_reserved(to, mail),
+                answer if answer.is_answer() => out.mail_fanout_reserved(to, mail),
+                _ => out.mail_fanout(to, mail),
+            }
+        }
+    }
+
+    /// Sends the events that WebSocket clients have published to their owners.
+    pub(super) fn flush_websocket_events(&mut self, out: &mut dyn Post<RelayMail>) {
+        let (sent, mut bytes) = (&mut self.sent, 0);
+        self.ingest.flush_websocket_events(&self.shared, &mut |to, input| {
+            bytes += input.event_bytes();
+            sent.push_back((to, RelayMail::Owner(input)));
+        });
+        // In a cluster, events count when they come back from the stream.
+        if bytes > 0 && self.cluster.is_none() {
+            out.outbox().admitted(ACTIVITY.group, bytes);
+        }
+        self.send_outgoing(out);
+    }
+
+    /// Receives a message from any core. A message for the reader is queued after earlier ones.
+    pub(super) fn receive_mail(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
+        if mail.is_for_fanout() {
+            self.inflow.push(from, mail);
+            self.process_fanout_queue(out);
+        } else {
+            self.dispatch_mail(out, from, mail);
+        }
+    }
+
+    /// Handles queued messages for the reader until this iteration's budget is spent.
+    pub(super) fn process_fanout_queue(&mut self, out: &mut dyn Post<RelayMail>) {
+        while let Some((from, mail, slice)) = self.inflow.take() {
+            let bytes = mail.weight();
+            match mail {
+                RelayMail::Fanout(fanout)
+                    if bytes >= self.shared.budgets.large_bytes && !self.reader.continue_redaction(&fanout) =>
+                {
+                    self.inflow.pause(from, RelayMail::Fanout(fanout));
+                    return;
+                }
+                RelayMail::Fanout(fanout) => {
+                    if self.reader.deliver_batch(out.outbox(), &fanout, slice) == FanoutProgress::Partial {
+                        self.inflow.put_back(from, RelayMail::Fanout(fanout));
+                        return;
+                    }
+                    self.inflow.finish_message();
+                }
+                mail => {
+                    if let RelayMail::Page(page) = &mail {
+                        slice.spend(page.items.len());
+                    }
+                    self.dispatch_mail(out, from, mail);
+                }
+            }
+            self.inflow.record_processed(bytes);
+        }
+    }
+
+    fn dispatch_mail(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
+        match mail {
+            RelayMail::Owner(input) => self.owner.push(from, input),
+            RelayMail::Fanout(_) => {
+                debug_assert!(false, "fan-out messages must be processed in slices, not dispatched")
+            }
+            RelayMail::Admitted { receipt, owed } => match self.ingest.on_batch_acknowledged(from, receipt, owed) {
+                // A POST that requires no eviction does not wait for the evictions of others.
+                Some(PendingEvictions { owed: 0, answer: Some(answer) }) => self.send_reply(out.outbox(), answer),
+                Some(settlement) => self.session_cap.push(settlement),
+                None => {}
+            },
+            RelayMail::Registered { sub, arrival } => {
+                self.reader.on_registered(from, sub, arrival);
+                self.confirm_subscriptions(out.outbox());
+            }
+            RelayMail::Page(page) => match page.requester {
+                PageRequester::Subscription(sub) => {
+                    self.reader.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, sub, *page);
+                }
+                PageRequester::History(number) => {
+                    if let Some(progress) = page.next {
+                        self.histories.on_page(out.outbox(), &mut self.sent, from, number, progress);
+                    }
+                }
+            },
+            RelayMail::Handover { token, target, command } => {
+                let taken = !command.is_empty() && self.reader.push_command(out.outbox(), target, &command.event(0));
+                self.sent.push_back((from, RelayMail::Owner(OwnerInput::HandedOver { token, taken })));
+            }
+            RelayMail::CommandAnswer { conn, refused, owed } => {
+                self.ingest.on_command_admitted(owed);
+                if let Some((id, code, detail)) = refused {
+                    self.reader.push_frame(out.outbox(), conn, &message::encode_event_error(Some(&id), code, detail));
+                }
+                self.resume_after_reply(out.outbox(), conn);
+            }
+            RelayMail::Evict { tick, cause } => {
+                let done = self.owner.evict_oldest_with_tick(tick, cause);
+                self.sent.push_back((from, RelayMail::EvictAnswered { cause, done }));
+            }
+            RelayMail::EvictAnswered { cause: EvictionCause::Bytes, .. } => self.owner.on_eviction_response(),
+            RelayMail::EvictAnswered { cause: EvictionCause::Sessions, done } => {
+                self.session_cap.on_eviction_result(&self.shared, done);
+            }
+            RelayMail::Cluster(notice) => self.on_notice(out.outbox(), from, *notice),
+            RelayMail::Gather(ask) => self.lists.on_part_request(from, ask),
+            RelayMail::Gathered(part) => {
+                if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {
+                    self.send_reply(out.outbox(), answer);
+                }
+            }
+        }
+    }
+
+    fn on_notice(&mut self, out: &mut dyn Outbox, from: CoreId, notice: RelayNotice) {
+        match notice {
+            RelayNotice::Cluster(mail) => self.on_cluster_mail(out, mail),
+            RelayNotice::Archive(mail) => self.on_archive_mail(mail),
+            RelayNotice::ArchivePage(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
+            RelayNotice::PageFailed(requester) => self.on_page_failure(out, requester),
+            RelayNotice::Expired(arrival) => self.owner.push(from, OwnerInput::Expire(arrival)),
+            RelayNotice::Unstored(receipt) => self.on_batch_not_stored(out, from, receipt),
+            RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
+            RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),
+            RelayNotice::Probe(conn) => self.probe_claimant(out, conn),
+            RelayNotice::Contest(conn) => self.probe_contested_claimant(out, conn),
+            RelayNotice::Arrival(arrival) => self.reader.on_heartbeat_response(out.now(), from, arrival),
+        }
+    }
+
+    /// Tells a client to retry, because its page could not be read.
+    #[cold]
+    fn on_page_failure(&mut self, out: &mut dyn Outbox, requester: PageRequester) {
+        match requester {
+            PageRequester::History(number) => {
+                if let Some(conn) = self.histories.abandon(number) {
+                    out.respond(
+                        conn,
+                        if self.cluster.is_some() {
+                            cluster::cluster_unavailable_response()
+                        } else {
+                            history::read_failure_response()
+                        },
+                    );
+                }
+            }
+            PageRequester::Subscription(sub) => {
+                if let Some(conn) = self.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
+                    self.reader.close_gracefully(out, conn);
+                }
+                self.reader.abandon_page(out, &mut self.sent, sub);
+            }
+        }
+    }
+
+    /// Evicts sessions to enforce `AEP_MAX_SESSIONS`, and sends the responses that waited for those evictions.
+    pub(super) fn enforce_session_limit(&mut self, out: &mut dyn Post<RelayMail>) {
+        while let Some(settlement) = self.ingest.take_websocket_evictions() {
+            self.session_cap.push(settlement);
+        }
+        for _ in 0..EVICTION_STEPS_PER_TURN {
+            match self.session_cap.next_action(&self.shared) {
+                Some(SessionCapAction::Evict(core, tick)) if core == self.core => {
+                    let done = self.owner.evict_oldest_with_tick(tick, EvictionCause::Sessions);
+                    self.session_cap.on_eviction_result(&self.shared, done);
+                }
+                Some(SessionCapAction::Evict(core, tick)) => {
+                    self.sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Sessions }));
+                }
+                Some(SessionCapAction::Answer(answer)) => self.send_reply(out.outbox(), answer),
+                None => return,
+            }
+        }
+    }
+
+    /// Counts the evicted sessions that were still active, and logs a warning at most once a minute.
+    pub(super) fn report_active_evictions(&mut self, out: &mut dyn Outbox) {
+        let (now, count) = (out.now(), self.owner.take_active_evictions(out.now()));
+        self.owner.log_evicted_principal(now);
+        // With a stored history, an eviction loses nothing.
+        if count == 0 || self.owner.has_archive() {
+            return;
+        }
+        out.extra_metrics().active_sessions_evicted.add(count);
+        if self.shared.counts.active_evictions.record(now).is_some() {
+            warn!(
+                limit = self.shared.limits.sessions_max,
+                "AEP_MAX_SESSIONS is reached: evicting sessions that got an event in the last minute, so consumers \
+                 that resume them will miss events; raise the limit"
+            );
+        }
+    }
+
+    fn send_reply(&mut self, out: &mut dyn Outbox, answer: DeferredReply) {
+        match answer {
+            DeferredReply::Response(conn, response) => out.respond(conn, response),
+            DeferredReply::Accepted(conns) => conns.iter().for_each(|conn| out.respond_with(*conn, &self.accepted_one)),
+            DeferredReply::Windowed(conn, frame) => self.send_pending_reply(out, conn, &frame),
+            DeferredReply::Frame(conn, frame) => {
+                self.reader.push_frame(out, conn, &frame);
+                self.resume_after_reply(out, conn);
+            }
+        }
+    }
+
+    /// Resumes reading from a WebSocket if it was waiting for the reply that has just been queued, unless it must
+    /// now wait for its replays.
+    fn resume_after_reply(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        if self.parties.take_awaiting_reply(conn) && !self.reader.pause_for_replays(conn) {
+            out.resume(conn);
+        }
+    }
+
+    /// Registers a subscription with the owners that must confirm it.
+    fn register_subscription(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
+        // On a WebSocket, `subscribed` follows the buffering of the client's own events, and the earlier events of its
+        // other subscriptions. Those events can be at any owner.
+        let follows_events = self.parties.get(conn).is_some_and(|party| party.published)
+            || !self.reader.subscriptions().for_connection(conn).is_empty();
+        let required = match self.cluster {
+            _ if follows_events => RequiredOwners::All,
+            // Another relay may resume the cursor, and reports a gap if any entry precedes what it has read.
+            Some(_) if spec.uses_cursors() => RequiredOwners::All,
+            Some(_) => RequiredOwners::Watched,
+            None => RequiredOwners::None,
+        };
+        self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline(), required);
+    }
+
+    /// Confirms the subscriptions that their owners have registered, and starts delivery.
+    fn confirm_subscriptions(&mut self, out: &mut dyn Outbox) {
+        while let Some(sub) = self.reader.take_registered_subscription() {
+            let Some(subscription) = self.reader.subscriptions().get(sub) else { continue };
+            let conn = subscription.conn();
+            match subscription.id() {
+                Some(id) => {
+                    let subscribed = message::encode_subscribed(id);
+                    self.reader.push_frame(out, conn, &subscribed);
+                }
+                None => {
+                    let interval = self.shared.limits.heartbeat_interval;
+                    let consumer = self.reader.subscriptions().consumer(conn);
+                    // Some libraries report an empty event for a comment that a blank line follows.
+                    let is_bare = consumer.is_some_and(|consumer| consumer.wants_cursor_events());
+                    let heartbeat: &[u8] = if is_bare { b": ping\n" } else { b": ping\n\n" };
+                    out.open_event_stream(conn, sse_response_start(ACTIVITY.group, heartbeat, interval));
+                }
+            }
+            self.reader.begin_delivery(out, &mut self.sent, sub);
+            self.resume_after_reply(out, conn);
+        }
+    }
+}

@@ -1,0 +1,437 @@
+//! One core's part in a cluster.
+//!
+//! Events, claims and commands go to the cluster thread instead of their session's owner. The owner buffers events when
+//! they come back from the stream, so every relay sees one order. A replay begins once every core has caught up with
+//! the stream. Outside a cluster, these functions fall back to local handling or do nothing.
+
+#![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread attaches a core"))]
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use crate::base::time::Deadline;
+use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Post, Response, Work};
+use crate::protocol::binding::Binding;
+use crate::protocol::owners::Owners;
+use crate::protocol::refusal::{self, HttpCode, Refusal};
+use crate::protocol::shares::ACTIVITY;
+use crate::relay::affinity::Affinity;
+use crate::relay::event::Event;
+use crate::relay::fanout::consumers::SubscriptionSpec;
+use crate::relay::fanout::subscription;
+use crate::relay::history::HistoryRequest;
+use crate::relay::ingest::event_too_large;
+use crate::relay::ingest::session_cap::PendingEvictions;
+use crate::relay::lapsed_claims::ClientTag;
+use crate::relay::mail::cluster::{
+    ByteCharge, ClaimDetails, ClusterLink, ClusterMail, ClusterRequest, CommandDeliveryResult, FeedItem, ReadFence,
+    RosterFilter, RosterQuery,
+};
+use crate::relay::mail::connection_list::ListKind;
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::{OwnerBatch, OwnerInput, RelayMail};
+use crate::relay::shared::Shared;
+use crate::relay::websocket::clients::WebSocketClients;
+use crate::relay::{Relay, stream_params};
+use crate::store::history::QuestionLoss;
+
+/// How often a core with waiting publishers checks whether the cluster's queue has capacity again.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The keys of the hash that assigns sessions to cores. All relays use the same, so that each can tell which entry of
+/// another relay's cursor belongs to a session. Changing them would make existing cursors skip events.
+const OWNER_KEYS: (u64, u64) = (u64::from_be_bytes(*b"aep-rela"), u64::from_be_bytes(*b"y-owners"));
+
+/// A request that must see every event that any relay has accepted.
+#[derive(Debug)]
+enum FencedRequest {
+    Subscription(SubscriptionSpec),
+    History(HistoryRequest),
+}
+
+#[derive(Debug)]
+pub(in crate::relay) struct CoreCluster {
+    link: Arc<ClusterLink>,
+    /// Items from the stream. The last item of each message carries the message's charge.
+    feed: VecDeque<(FeedItem, Option<ByteCharge>)>,
+    /// Requests that wait for the fence with this number.
+    subscribing: HashMap<ConnId, (u64, FencedRequest)>,
+    fences: u64,
+    /// Commands and roster requests in flight.
+    unanswered: usize,
+    dismissing: Option<ByteCharge>,
+    is_draining: bool,
+    recheck_at: Option<Deadline>,
+    /// Whether the queue caused backpressure in this iteration. Otherwise no timer is needed for `recheck_at`.
+    /// Only this core uses the flag. It is atomic so that `Relay` stays `Sync`.
+    caused_backpressure: AtomicBool,
+}
+
+impl CoreCluster {
+    /// Returns which publishers the cluster's queue has capacity for.
+    pub(in crate::relay) fn queue_backpressure(&self) -> Admits {
+        let room = Admits::for_queue_size(self.link.queued.get(), self.link.queued_bytes_max);
+        if room != Admits::Everything {
+            self.caused_backpressure.store(true, Ordering::Relaxed);
+        }
+        room
+    }
+
+    pub(in crate::relay) fn is_available(&self) -> bool {
+        self.link.is_available.load(Ordering::Acquire)
+    }
+
+    pub(in crate::relay) fn is_idle(&self) -> bool {
+        self.unanswered == 0 && self.subscribing.is_empty()
+    }
+
+    pub(in crate::relay) fn next_deadline(&self) -> Option<Deadline> {
+        self.recheck_at.filter(|_| self.caused_backpressure.load(Ordering::Relaxed))
+    }
+
+    /// Stops buffering events from the stream. Other relays keep publishing, so the drain would otherwise never end.
+    pub(in crate::relay) fn on_drain(&mut self) {
+        self.is_draining = true;
+    }
+
+    pub(in crate::relay) fn on_gone(&mut self, conn: ConnId) {
+        self.subscribing.remove(&conn);
+    }
+
+    /// Sends events to the stream. `owner` acknowledges them once they have come back.
+    pub(in crate::relay) fn publish(
+        &self,
+        core: CoreId,
+        owner: CoreId,
+        batch: Box<OwnerBatch>,
+        details: HashMap<ConnId, ClaimDetails>,
+    ) {
+        // The parsed batch stays in memory next to the record that is built from it.
+        let events = batch.batch.weight() + batch.batch.bytes_len();
+        let charge =
+            self.link.queued.charge(events + details.values().map(|details| details.members.len()).sum::<usize>());
+        (self.link.send)(core, ClusterRequest::Publish { owner, batch, details, charge });
+    }
+}
+
+/// Makes the relays of all cores part of a cluster. Returns the state that they share.
+pub(crate) fn attach_to_cluster(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Arc<Shared>> {
+    let shared = &relays.first()?.shared;
+    let shared =
+        Arc::new(Shared { owners: Owners::with_keys(shared.owners.cores(), OWNER_KEYS), ..Shared::clone(shared) });
+    for relay in relays {
+        relay.set_shared(Arc::clone(&shared));
+        relay.affinity = Affinity::new(relay.core, false);
+        relay.cluster = Some(Box::new(CoreCluster {
+            link: Arc::clone(link),
+            feed: VecDeque::new(),
+            subscribing: HashMap::new(),
+            fences: 0,
+            unanswered: 0,
+            dismissing: None,
+            is_draining: false,
+            recheck_at: None,
+            caused_backpressure: AtomicBool::new(false),
+        }));
+        relay.owner.attach_cluster(Arc::clone(link));
+        relay.ingest.set_event_bytes_max(link.event_bytes_max.load(Ordering::Relaxed));
+    }
+    Some(shared)
+}
+
+/// Returns the response for a request that needs the stream while it is unavailable.
+pub(in crate::relay) fn cluster_unavailable_response() -> Response {
+    let detail = "this relay cannot write to NATS or is behind in reading from NATS; retry, or use another relay";
+    Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
+}
+
+impl Relay {
+    /// Takes the outgoing messages that the cluster handles. Returns any other message.
+    #[inline(never)]
+    pub(super) fn intercept_for_cluster(&mut self, to: CoreId, mail: RelayMail) -> Option<RelayMail> {
+        let Some(cluster) = &mut self.cluster else { return Some(mail) };
+        match mail {
+            RelayMail::Owner(OwnerInput::Events(batch)) => {
+                let mut details = HashMap::new();
+                for note in batch.claims.iter().filter(|note| note.begins.is_some()) {
+                    details.entry(note.conn).or_insert_with(|| claim_details(&self.parties, note.conn));
+                }
+                cluster.publish(self.core, to, batch, details);
+            }
+            RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }) => {
+                (cluster.link.send)(self.core, ClusterRequest::Unclaim { conn, sessions });
+            }
+            RelayMail::Owner(OwnerInput::Command(command)) => {
+                cluster.unanswered += 1;
+                (cluster.link.send)(self.core, ClusterRequest::Command(command));
+            }
+            // Events from the stream have no publishing core, so their owner enforces the session limit.
+            RelayMail::Admitted { owed, .. } | RelayMail::CommandAnswer { owed, .. } if to == CoreId::OUTSIDE => {
+                if owed > 0 {
+                    self.session_cap.push(PendingEvictions { owed, answer: None });
+                }
+            }
+            other => return Some(other),
+        }
+        None
+    }
+
+    pub(in crate::relay) fn announce_client(&self, client: &ClientTag) {
+        if let Some(cluster) = &self.cluster {
+            (cluster.link.send)(self.core, ClusterRequest::Connected(client.clone()));
+        }
+    }
+
+    /// Reports the end of a connection that may have seemed to wait for its client's claims.
+    pub(in crate::relay) fn announce_disconnect(&self, conn: ConnId) {
+        let Some(cluster) = &self.cluster else { return };
+        let party = self.parties.get(conn).filter(|party| party.claims.is_empty());
+        if let Some(client) = party.and_then(|party| party.hello.as_ref()?.client_tag()) {
+            (cluster.link.send)(self.core, ClusterRequest::Disconnected(client.clone()));
+        }
+    }
+
+    pub(in crate::relay) fn announce_claims_to_cluster(&self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
+        let Some(cluster) = &self.cluster else { return };
+        let details = claim_details(&self.parties, conn);
+        (cluster.link.send)(self.core, ClusterRequest::Reclaim { conn, details, sessions, restored });
+    }
+
+    /// Begins a subscription. In a cluster, a replay first waits for every event that any relay has accepted.
+    pub(in crate::relay) fn subscribe(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
+        // A live subscription begins at once, because the SDK publishes without waiting for the stream to open. It
+        // waits only on a relay that is behind, which would deliver old events as live ones.
+        let is_live_only = spec.live && spec.from == subscription::SubscriptionStart::Now;
+        let waits = |link: &ClusterLink| !is_live_only || !link.is_ready.load(Ordering::Acquire);
+        if self.cluster.as_ref().is_some_and(|cluster| waits(&cluster.link)) {
+            self.defer_until_caught_up(conn, FencedRequest::Subscription(spec));
+        } else {
+            self.register_subscription(out, conn, spec);
+        }
+    }
+
+    /// Queues a `/history` request. In a cluster, it first waits for every event that any relay has accepted.
+    pub(in crate::relay) fn request_history(&mut self, conn: ConnId, request: HistoryRequest) {
+        if self.cluster.is_some() {
+            self.defer_until_caught_up(conn, FencedRequest::History(request));
+        } else {
+            self.histories.push(conn, request);
+        }
+    }
+
+    /// Holds a request back until every core has caught up with the stream.
+    fn defer_until_caught_up(&mut self, conn: ConnId, request: FencedRequest) {
+        let Some(cluster) = &mut self.cluster else { return };
+        cluster.fences += 1;
+        cluster.subscribing.insert(conn, (cluster.fences, request));
+        // During an outage the fence bypasses the thread, so that refused requests do not pile up there.
+        let is_broken = !cluster.is_available();
+        let fence = ReadFence { core: self.core, conn, number: cluster.fences, is_broken: AtomicBool::new(is_broken) };
+        if is_broken {
+            self.sent.push_back((self.core, RelayNotice::Cluster(ClusterMail::Synced(fence)).into()));
+        } else {
+            (cluster.link.send)(self.core, ClusterRequest::Sync(fence));
+        }
+    }
+
+    /// Requests the cluster's roster for a client, limited to the claims that `filter` passes.
+    pub(in crate::relay) fn request_cluster_roster(&mut self, conn: ConnId, id: Box<str>, filter: RosterFilter) {
+        let Some(cluster) = &mut self.cluster else { return };
+        cluster.unanswered += 1;
+        let bytes_max = self.shared.limits.listing_bytes_max();
+        (cluster.link.send)(self.core, ClusterRequest::Roster(RosterQuery { conn, id, bytes_max, filter }));
+    }
+
+    #[inline(never)]
+    pub(super) fn on_cluster_mail(&mut self, out: &mut dyn Outbox, mail: ClusterMail) {
+        let Some(cluster) = &mut self.cluster else { return };
+        match mail {
+            ClusterMail::Feed(mut items, charge) => {
+                let last = items.pop().map(|item| (item, Some(charge)));
+                cluster.feed.extend(items.into_iter().map(|item| (item, None)).chain(last));
+            }
+            ClusterMail::Synced(ReadFence { conn, number, is_broken, .. }) => {
+                let is_awaited = cluster.subscribing.get(&conn).is_some_and(|(awaited, _)| *awaited == number);
+                match is_awaited.then(|| cluster.subscribing.remove(&conn)).flatten() {
+                    Some((_, request)) if is_broken.into_inner() || !cluster.is_available() => {
+                        let is_draining = cluster.is_draining;
+                        self.reject_fenced_request(out, conn, &request, is_draining);
+                    }
+                    Some((_, FencedRequest::Subscription(spec))) => self.register_subscription(out, conn, spec),
+                    Some((_, FencedRequest::History(request))) => self.histories.push(conn, request),
+                    None => {}
+                }
+            }
+            ClusterMail::Handover(id, conn, command) => {
+                let link = Arc::clone(&cluster.link);
+                // A draining relay no longer reads the claimant's reply.
+                let result = if cluster.is_draining {
+                    CommandDeliveryResult::Disconnected
+                } else {
+                    self.deliver_cluster_command(out, conn, &command.event(0))
+                };
+                (link.send)(self.core, ClusterRequest::HandedOver(id, result));
+            }
+            ClusterMail::Answer(conn, frame) => {
+                cluster.unanswered -= 1;
+                if let Some(frame) = frame {
+                    self.reader.push_frame(out, conn, &frame);
+                }
+                self.resume_after_reply(out, conn);
+            }
+            ClusterMail::Returned(reader, request) => self.owner.push(reader, OwnerInput::ReadPage(request)),
+            // This message also wakes the core, whose next iteration refuses all waiting requests during an outage.
+            ClusterMail::Unavailable => {
+                let mut posts = cluster.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner);
+                for (_, post, _charge) in posts.extract_if(.., |(core, ..)| *core == self.core) {
+                    let Some(conn) = self.ingest.abandon_post(post) else { continue };
+                    let refusal = event_too_large(cluster.link.event_bytes_max.load(Ordering::Relaxed));
+                    self.metrics.rejected.increment(refusal.code.into());
+                    out.respond(conn, refusal.response(Vec::new()));
+                }
+            }
+            ClusterMail::DismissAll(charge) => cluster.dismissing = Some(charge),
+        }
+    }
+
+    fn deliver_cluster_command(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        command: &Event<'_>,
+    ) -> CommandDeliveryResult {
+        match self.parties.get(conn).and_then(|party| party.hello.as_ref()) {
+            Some(hello) if !hello.control.accepts(command.kind()) => CommandDeliveryResult::Unsupported,
+            Some(_) if self.reader.push_command(out, conn, command) => CommandDeliveryResult::Delivered,
+            _ => CommandDeliveryResult::Disconnected,
+        }
+    }
+
+    /// Refuses a request that cannot wait for the stream any longer.
+    fn reject_fenced_request(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        request: &FencedRequest,
+        is_draining: bool,
+    ) {
+        if self.parties.get(conn).is_some() {
+            self.reader.close_gracefully(out, conn);
+            self.resume_after_reply(out, conn);
+        } else {
+            self.reader.remove_consumer(out, &mut self.sent, conn);
+            let uses_cursors = matches!(request, FencedRequest::Subscription(spec) if spec.uses_cursors());
+            out.respond(
+                conn,
+                if uses_cursors {
+                    stream_params::retry_later_response(is_draining)
+                } else {
+                    cluster_unavailable_response()
+                },
+            );
+        }
+    }
+
+    /// Refuses waiting requests if the cluster is unavailable, and passes events from the stream to the owner.
+    #[inline(never)]
+    pub(in crate::relay) fn poll_cluster(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
+        let Some(mut cluster) = self.cluster.take() else { return Work::Idle };
+        self.ingest.set_event_bytes_max(cluster.link.event_bytes_max.load(Ordering::Relaxed));
+        let is_available = cluster.is_available();
+        if !is_available {
+            for conn in self.ingest.abandon_posts() {
+                out.outbox().respond(conn, cluster_unavailable_response());
+            }
+        }
+        if !is_available || cluster.is_draining {
+            for (conn, (_, request)) in std::mem::take(&mut cluster.subscribing) {
+                self.reject_fenced_request(out.outbox(), conn, &request, cluster.is_draining);
+            }
+        }
+        cluster.dismissing.take_if(|_| self.disconnect_some_clients(out.outbox()) == Work::Idle);
+        let work = self.apply_feed(&mut cluster, out);
+        let work = if cluster.dismissing.is_some() { Work::Left } else { work };
+        let may_wait = self.ingest.has_posts_to_parse()
+            || self.ingest.has_batches_to_send()
+            || !self.parked.is_empty()
+            || !self.deferred.is_empty();
+        cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
+        cluster.caused_backpressure.store(false, Ordering::Relaxed);
+        self.cluster = Some(cluster);
+        work
+    }
+
+    /// Closes a limited number of streams and WebSockets, telling them to reconnect.
+    fn disconnect_some_clients(&mut self, out: &mut dyn Outbox) -> Work {
+        self.reader.flush_classes(out);
+        let all = self.reader.subscriptions();
+        let mut open = all.consumers().filter(|(_, consumer)| !consumer.has_ended()).peekable();
+        let work = if open.peek().is_some() { Work::Left } else { Work::Idle };
+        // An SSE stream can only be ended after its response has begun.
+        let is_registered = |sub| all.get(sub).is_some_and(|subscription| subscription.is_registered());
+        let begun = open.filter(|(_, consumer)| {
+            consumer.binding() == Binding::WebSocket || consumer.subscriptions().iter().copied().any(is_registered)
+        });
+        let conns: Vec<ConnId> = begun.map(|(conn, _)| conn).take(self.shared.budgets.goodbyes).collect();
+        for conn in conns {
+            self.reader.close_gracefully(out, conn);
+        }
+        work
+    }
+
+    /// Passes items from the stream to the owner, under the same backpressure as a high-volume publisher.
+    fn apply_feed(&mut self, cluster: &mut CoreCluster, out: &mut dyn Post<RelayMail>) -> Work {
+        while let Some((item, _)) = cluster.feed.front() {
+            match item {
+                FeedItem::Events(_) if cluster.is_draining => {}
+                // The engine wakes this core when consumers have caught up.
+                FeedItem::Events(_) if out.out().admits(ACTIVITY.group) != Admits::Everything => return Work::Idle,
+                FeedItem::Events(_) if self.owner.unprocessed_bytes() > self.shared.limits.stage_bytes() / 4 => {
+                    return Work::Left;
+                }
+                FeedItem::Clear if !self.owner.is_idle() => return Work::Left,
+                _ => {}
+            }
+            let Some((item, _charge)) = cluster.feed.pop_front() else { break };
+            match item {
+                // Cursors must not move past the events that a draining relay skips.
+                FeedItem::Events(_) | FeedItem::Progress(_) | FeedItem::Expire(_) if cluster.is_draining => {}
+                FeedItem::Progress(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Progress(arrival)),
+                FeedItem::Expire(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Expire(arrival)),
+                FeedItem::Questions(table) => *self.owner.questions_mut() = *table,
+                FeedItem::QuestionsLost(arrival) => self.owner.questions_mut().add_loss(QuestionLoss::unknown(arrival)),
+                FeedItem::Claim(news) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(news)),
+                FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),
+                FeedItem::Events(batch) => {
+                    out.outbox().admitted(ACTIVITY.group, batch.batch.weight());
+                    self.owner.push(CoreId::OUTSIDE, OwnerInput::Events(batch));
+                }
+                // An empty batch makes the owner acknowledge after it has fanned out the events before it.
+                FeedItem::Stored(publisher, receipt) => {
+                    let empty = OwnerBatch { acknowledge: Some(receipt), ..OwnerBatch::default() };
+                    self.owner.push(publisher, OwnerInput::Events(Box::new(empty)));
+                }
+                FeedItem::Fence(fence) => {
+                    fence.is_broken.fetch_or(cluster.is_draining, Ordering::Relaxed);
+                    if let Some(fence) = Arc::into_inner(fence) {
+                        self.sent.push_back((fence.core, RelayNotice::Cluster(ClusterMail::Synced(fence)).into()));
+                    }
+                }
+                FeedItem::Clear => self.owner.clear_history(),
+            }
+        }
+        Work::Idle
+    }
+}
+
+fn claim_details(parties: &WebSocketClients, conn: ConnId) -> ClaimDetails {
+    let party = parties.get(conn);
+    let template = party.and_then(|party| party.list_entry_template(ListKind::Roster, || 0));
+    let members = template.as_ref().and_then(|template| template.suffix.strip_prefix(b","));
+    ClaimDetails {
+        members: format!("{{{}", String::from_utf8_lossy(members.unwrap_or(b"}"))).into(),
+        client: party.and_then(|party| party.hello.as_ref()?.client_tag()).cloned(),
+    }
+}

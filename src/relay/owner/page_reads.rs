@@ -1,0 +1,109 @@
+//! The owner's side of replays and `/history`: reads pages from memory, or passes their requests to the archive.
+
+use std::sync::atomic::Ordering;
+
+use super::{Owner, OwnerWork};
+use crate::engine::service::CoreId;
+use crate::relay::event::{Attribute, Parser};
+use crate::relay::filter::Filter;
+use crate::relay::mail::archive::ArchiveRequest;
+use crate::relay::mail::cluster::{ClusterRequest, StreamPageRequest};
+use crate::relay::mail::history::HistoryTarget;
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::read_progress::ReplayPhase;
+use crate::relay::mail::replay_page::{Page, PageBuffers, PageItem, PageRequest, PageRequester};
+use crate::relay::mail::{CursorRegistration, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::replay::ReadOutcome;
+use crate::relay::replay::router::PageRouter;
+use crate::relay::shared::Shared;
+
+impl Owner {
+    fn page_router(&self) -> PageRouter<'_> {
+        let on_disk = self.archive.as_ref().map(|archive| archive.last_out_of_order_arrival());
+        let in_stream = self.cluster.as_ref().map(|link| link.disordered.load(Ordering::Acquire));
+        PageRouter {
+            shared: &self.shared,
+            owner: self.core,
+            directory: &self.directory,
+            newest: self.arrival,
+            archive_disorder: on_disk.or(in_stream),
+        }
+    }
+
+    /// Reports whether a new cursor subscription has missed events that memory lacks, or has missed nothing.
+    pub(super) fn check_cursor(
+        &mut self,
+        sent: &mut RelayMailQueue,
+        (reader, sub): (CoreId, SubRef),
+        CursorRegistration { filter, point }: &CursorRegistration,
+        spent: &mut OwnerWork,
+    ) {
+        self.raise_arrival_to_latest();
+        let Some(point) = point else { return };
+        // A token's grants can make the check walk over all sessions.
+        spent.count_lookup(filter_session_count(filter).filter(|_| filter.grants().is_none()), 0);
+        if let Some(item) = self.page_router().check_cursor(filter, point) {
+            let memory = PageBuffers { items: vec![item], bytes: Vec::new() };
+            let page = Page { arrival: self.arrival, ..Page::new(PageRequester::Subscription(sub), None, memory) };
+            send_page(&self.shared, sent, reader, page);
+        }
+    }
+
+    #[inline(never)]
+    pub(super) fn read_page(
+        &mut self,
+        parser: &mut Parser,
+        sent: &mut RelayMailQueue,
+        reader: CoreId,
+        mut request: PageRequest,
+        spent: &mut OwnerWork,
+    ) {
+        let mut listed = filter_session_count(&request.filter);
+        if let ReplayPhase::History(query) = &mut request.progress.phase {
+            listed = None;
+            if query.until.is_none() {
+                self.raise_arrival_to_latest();
+                (query.until, request.progress.until) = (Some(self.arrival), self.arrival);
+                query.cached_after = query.cached_after.map(|_| self.directory.evicted_arrival());
+            }
+            if matches!(query.target, HistoryTarget::Questions(_)) {
+                return self.list_questions(sent, reader, request, spent);
+            }
+        }
+        match self.page_router().read(parser, request) {
+            (ReadOutcome::Page(page), _) => {
+                spent.count_lookup(listed, page.scanned);
+                spent.scanned += page.scanned;
+                spent.largest = page.scanned.max(spent.largest);
+                send_page(&self.shared, sent, reader, page);
+            }
+            (ReadOutcome::Missed(request), cached) => {
+                spent.count_lookup(listed, request.memory.bytes.len());
+                if let Some(archive) = &self.archive {
+                    archive.send(self.core, ArchiveRequest::Read(reader, Box::new(request)));
+                } else if let Some(link) = &self.cluster {
+                    (link.send)(
+                        self.core,
+                        ClusterRequest::Read(Box::new(StreamPageRequest { reader, request, cached })),
+                    );
+                }
+            }
+            (ReadOutcome::Reconnect(requester), _) => {
+                sent.push_back((reader, RelayNotice::PageFailed(requester).into()))
+            }
+        }
+    }
+}
+
+fn filter_session_count(filter: &Filter) -> Option<usize> {
+    filter.texts(Attribute::Session).map(<[_]>::len)
+}
+
+/// Sends a page to the consumer's core, and counts the positions in it that must be checked later.
+pub(in crate::relay) fn send_page(shared: &Shared, sent: &mut RelayMailQueue, to: CoreId, page: Page) {
+    let unknown = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
+    if unknown > 0 {
+        shared.counts.judgements.fetch_add(unknown, Ordering::Relaxed);
+    }
+    sent.push_back((to, RelayMail::Page(Box::new(page))));
+}

@@ -1,0 +1,104 @@
+//! Remembers the latest events that end questions, so that a late or repeated request does not open one.
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
+
+use super::rules::{EventRole, event_run_id, non_empty_attribute, referenced_question_ids};
+use crate::relay::buffer::agent_hash;
+use crate::relay::event::{Attribute, Event, Position};
+
+/// The endings that one owner remembers. The oldest are forgotten first.
+const ENDINGS_MAX: usize = 1024;
+
+/// What has ended within a session.
+#[derive(Clone, Copy, Hash)]
+enum EndedItem<'a> {
+    Question(&'a str),
+    Run(&'a str),
+    Session,
+    /// The wait of a question that named no call, by the call with this [`call_key`].
+    Wait(u64),
+}
+
+#[derive(Debug)]
+struct EndingRecord {
+    /// The hash of the session's name.
+    session: u64,
+    /// The hash of an [`EndedItem`].
+    what: u64,
+    at: Option<Position>,
+}
+
+/// Returns a hash of a tool event's id that is the same in every process.
+pub(super) fn call_key(id: &str) -> u64 {
+    agent_hash(id)
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RecentEndings {
+    hasher: RandomState,
+    entries: VecDeque<EndingRecord>,
+}
+
+impl RecentEndings {
+    /// Remembers what an event ends, if anything.
+    pub(super) fn record(&mut self, event: &Event<'_>, role: EventRole) {
+        match role {
+            EventRole::Outcome => {
+                referenced_question_ids(event).for_each(|id| self.push(event, EndedItem::Question(id)))
+            }
+            EventRole::RunEnd => self.push(event, EndedItem::Run(event_run_id(event))),
+            EventRole::SessionEnd => self.push(event, EndedItem::Session),
+            EventRole::Request | EventRole::Other => {}
+        }
+    }
+
+    /// Returns whether an event at a later position has already ended a request's question.
+    pub(super) fn has_ended(&self, request: &Event<'_>) -> bool {
+        let ends = [EndedItem::Question(request.id()), EndedItem::Run(event_run_id(request)), EndedItem::Session];
+        self.find_matching(request, ends).any(|ending| ending.at >= request.position())
+    }
+
+    /// Records that a tool event ends a wait. Returns false if an event of the same call has already ended one.
+    pub(super) fn mark_call_used(&mut self, event: &Event<'_>) -> bool {
+        let cause = non_empty_attribute(event, Attribute::Cause).unwrap_or(event.id());
+        let waits = [event.id(), cause].map(|id| EndedItem::Wait(call_key(id)));
+        let is_spent = self.find_matching(event, waits).next().is_some();
+        if !is_spent {
+            self.push(event, waits[0]);
+        }
+        !is_spent
+    }
+
+    /// Remembers a call that ended a wait before a restart.
+    pub(super) fn restore_used_call(&mut self, session: &str, key: u64) {
+        self.push_at(Some(session), None, EndedItem::Wait(key));
+    }
+
+    pub(super) fn remove_session(&mut self, session: &str) {
+        let session = self.hasher.hash_one(Some(session));
+        self.entries.retain(|ending| ending.session != session);
+    }
+
+    fn push(&mut self, event: &Event<'_>, what: EndedItem<'_>) {
+        self.push_at(event.session(), event.position(), what);
+    }
+
+    fn push_at(&mut self, session: Option<&str>, at: Option<Position>, what: EndedItem<'_>) {
+        if self.entries.len() == ENDINGS_MAX {
+            self.entries.pop_front();
+        }
+        let session = self.hasher.hash_one(session);
+        self.entries.push_back(EndingRecord { session, what: self.hasher.hash_one(what), at });
+    }
+
+    fn find_matching<const N: usize>(
+        &self,
+        event: &Event<'_>,
+        wanted: [EndedItem<'_>; N],
+    ) -> impl Iterator<Item = &EndingRecord> {
+        let session = self.hasher.hash_one(event.session());
+        let wanted = wanted.map(|what| self.hasher.hash_one(what));
+        self.entries.iter().filter(move |ending| ending.session == session && wanted.contains(&ending.what))
+    }
+}

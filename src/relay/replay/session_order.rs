@@ -1,0 +1,173 @@
+//! Reads sessions one after another, each sorted by position.
+
+use std::collections::VecDeque;
+
+use super::page_writer::{ReplayPageWriter, next_position};
+use super::store::{
+    EventSelection, KeyRange, ReadScope, RecencyScanStep, ScanItem, SessionRequirement, StoreResult, StoreUnavailable,
+};
+use super::{PageReader, PhaseStep, StoreRole, gap};
+use crate::protocol::owners::CoreMask;
+use crate::relay::buffer::Key;
+use crate::relay::mail::read_progress::{
+    GapNoticeMode, OwnerScan, PageSource, ResumePosition, SessionProgress, SessionScan,
+};
+use crate::relay::mail::replay_page::PageItem;
+use crate::relay::mail::scan_state::RecencyScan;
+
+/// If a filter names at most this many sessions, they are looked up instead of searched for.
+const LOOKED_UP_SESSIONS_MAX: usize = 32;
+/// The cost of opening a session, in skipped events.
+const OPEN_COST: usize = 16;
+
+impl PageReader<'_> {
+    /// Continues reading the first requested session.
+    pub(super) fn read_requested_session(
+        self,
+        writer: &mut ReplayPageWriter<'_>,
+        selection: &EventSelection<'_>,
+        asked: &mut VecDeque<ResumePosition>,
+        at: &mut Option<SessionProgress>,
+        source: &mut PageSource,
+    ) -> StoreResult<PhaseStep> {
+        if let Some(first) = asked.front() {
+            let role = if *source == PageSource::Memory { StoreRole::Only } else { self.role };
+            if !(Self { role, ..self }).read_session(writer, selection, first, at)? {
+                return Ok(PhaseStep::EndPage);
+            }
+            asked.pop_front();
+            (*at, *source) = (None, PageSource::Any);
+        }
+        Ok(if asked.is_empty() { PhaseStep::Finished } else { PhaseStep::Continue })
+    }
+
+    /// Continues reading all sessions, the least recently written first. In memory, that order takes the read from
+    /// owner to owner.
+    pub(super) fn read_sessions(
+        self,
+        writer: &mut ReplayPageWriter<'_>,
+        mut selection: EventSelection<'_>,
+        SessionScan { owners, at }: &mut SessionScan,
+    ) -> StoreResult<PhaseStep> {
+        let mut others = CoreMask::NONE;
+        if let (ReadScope::Joint(untils), false) = (selection.scope, self.role == StoreRole::Archive) {
+            others = untils.cores().without(CoreMask::single(self.owner));
+            selection.scope = ReadScope::Owner(self.owner, untils.get(self.owner).unwrap_or(0));
+        }
+        if owners.is_empty() {
+            let begin = |owner| OwnerScan { owner, walk: RecencyScan::default(), next: None };
+            owners.extend(others.iter().chain([self.owner]).map(begin));
+        }
+        let Some(own) = owners.last_mut().filter(|next| next.owner == self.owner) else {
+            return Ok(PhaseStep::EndPage);
+        };
+        if let Some((_, name)) = &own.next {
+            if !self.read_session(writer, &selection, &ResumePosition { session: name.clone(), position: None }, at)? {
+                return Ok(PhaseStep::EndPage);
+            }
+            (own.next, *at) = (None, None);
+        }
+        match self.next_session(&mut own.walk, &selection)? {
+            RecencyScanStep::Paused => return Ok(PhaseStep::EndPage),
+            RecencyScanStep::End => drop(owners.pop()),
+            RecencyScanStep::Session((rank, name)) => {
+                own.next = Some((rank, name));
+                let is_later = |other: &OwnerScan| other.next.as_ref().is_some_and(|(other, _)| *other >= rank);
+                let place = owners[..owners.len() - 1].partition_point(is_later);
+                owners[place..].rotate_right(1);
+            }
+        }
+        Ok(if owners.is_empty() { PhaseStep::Finished } else { PhaseStep::Continue })
+    }
+
+    /// Returns whether a walk would find every wanted session. If not, they must be read in order of arrival.
+    pub(super) fn can_scan_by_recency(self, selection: &EventSelection<'_>) -> bool {
+        self.store.can_list_all_sessions() || selection.named_sessions(LOOKED_UP_SESSIONS_MAX).is_some()
+    }
+
+    fn next_session(self, walk: &mut RecencyScan, selection: &EventSelection<'_>) -> StoreResult<RecencyScanStep> {
+        let Some(names) = selection.named_sessions(LOOKED_UP_SESSIONS_MAX) else {
+            return self.store.next_oldest_session(walk, selection);
+        };
+        if walk.rank == 0 {
+            walk.queue.clear();
+            for name in names {
+                let rank = self.store.open_session(name, SessionRequirement::Rank)?.map_or(0, |facts| facts.rank);
+                walk.queue.push((rank, name.clone()));
+            }
+            walk.queue.sort_unstable_by(|one, other| other.cmp(one));
+            walk.rank = u64::MAX;
+        }
+        Ok(walk.queue.pop().map_or(RecencyScanStep::End, RecencyScanStep::Session))
+    }
+
+    /// Reports a session's gap and writes its events. Returns whether the session is finished.
+    fn read_session(
+        self,
+        writer: &mut ReplayPageWriter<'_>,
+        selection: &EventSelection<'_>,
+        asked: &ResumePosition,
+        at: &mut Option<SessionProgress>,
+    ) -> StoreResult<bool> {
+        let (name, from, last) = (&*asked.session, asked.position, at.and_then(|at| at.last));
+        let reached = last.and_then(Key::placement).or(from);
+        let facts = self.store.open_session(name, SessionRequirement::Events(reached))?;
+        let seen = asked.last_seen_position().filter(|_| at.is_none());
+        let has_gap = match seen {
+            Some(seen) => gap::has_gap_after_position(self.store, selection, (name, facts.as_ref()), seen)?,
+            None => at.is_some_and(|at| gap::has_lost_unread_event(facts.as_ref(), from, at)),
+        };
+        if has_gap && self.role == StoreRole::Cache {
+            return Err(StoreUnavailable);
+        }
+        writer.count_skipped_events(if self.role == StoreRole::Archive { OPEN_COST } else { 1 });
+        writer.begin_session(name, facts.as_ref());
+        let highest = facts.and_then(|facts| facts.marks.highest_admitted());
+        if let (Some(asked), None) = (seen, highest) {
+            writer.push(PageItem::Unknown { asked });
+        }
+        if has_gap && writer.gap_notice_mode() != GapNoticeMode::None {
+            // If the session is unknown, the notice names the position that the consumer expects next.
+            writer.add_gap_notice(facts.and_then(|facts| facts.earliest).or(reached.map(next_position)));
+        }
+        let Some(facts) = facts else { return Ok(true) };
+        let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_version(&facts) });
+        let is_finished = self.write_events(writer, selection, asked, &mut at.last)?;
+        if is_finished
+            && facts.has_uncertain_end
+            && let (GapNoticeMode::BySession, Some(asked)) = (writer.gap_notice_mode(), highest.max(from))
+        {
+            writer.push(PageItem::Unknown { asked });
+        }
+        Ok(is_finished)
+    }
+
+    /// Writes a session's events after `last`, and advances that key. Returns whether none is left.
+    fn write_events(
+        self,
+        writer: &mut ReplayPageWriter<'_>,
+        selection: &EventSelection<'_>,
+        ResumePosition { session, position: from }: &ResumePosition,
+        last: &mut Option<Key>,
+    ) -> StoreResult<bool> {
+        // Events without a position of their own can be placed at `from`, and are then replayed.
+        let start = last.or(from.map(|from| Key::new(Some(from), 0)));
+        let mut is_first = true;
+        self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
+            let bytes = if let ScanItem::Event(event) = &item { event.raw.len() } else { 1 };
+            if !std::mem::take(&mut is_first) && !writer.has_capacity(bytes) {
+                return false;
+            }
+            match &item {
+                ScanItem::Event(event) if event.position.is_none() || event.position > *from => {
+                    _ = writer.add_event_if_matching(event)
+                }
+                ScanItem::Event(_) => writer.count_skipped_events(1),
+                ScanItem::Skipped(_, events) => writer.count_skipped_events(*events),
+                ScanItem::Damaged(key) => writer.add_damage_notice(*key),
+            }
+            *last = Some(item.key());
+            true
+        })
+    }
+}

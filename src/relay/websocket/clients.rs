@@ -1,0 +1,255 @@
+//! The table of one core's WebSocket clients, with their hellos and claims (protocol §6).
+//!
+//! Invariants: a client has either claims or suspended claims, never both. The memory of hellos and claims is charged
+//! ([`Shared::update_reserved_bytes`]) until they are removed. A disconnected client's claims are withdrawn from the owners a
+//! limited number at a time, after the events that made them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+use crate::base::time::Deadline;
+use crate::engine::service::ConnId;
+use crate::ops::metrics::CoreMetrics;
+use crate::protocol::conn_map::ConnMap;
+
+use crate::relay::event::{Event, Scope};
+use crate::relay::mail::claim::ClaimChange;
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
+use crate::relay::shared::Shared;
+use crate::relay::websocket::claimed_sessions::ClaimedSessions;
+use crate::relay::websocket::hello::{Hello, WebSocketClient};
+
+#[derive(Debug)]
+pub struct WebSocketClients {
+    shared: Arc<Shared>,
+    metrics: Arc<CoreMetrics>,
+    by_conn: ConnMap<WebSocketClient>,
+    /// Disconnected clients whose claims have yet to be withdrawn.
+    disconnected: VecDeque<(ConnId, ClaimedSessions)>,
+}
+
+impl WebSocketClients {
+    #[must_use]
+    pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+        Self { shared, metrics, by_conn: ConnMap::default(), disconnected: VecDeque::new() }
+    }
+
+    pub fn reload(&mut self, shared: &Arc<Shared>) {
+        self.shared = Arc::clone(shared);
+    }
+
+    pub fn add(&mut self, conn: ConnId, since: SystemTime) {
+        let (claims, suspended) = Default::default();
+        let party = WebSocketClient {
+            since,
+            hello: None,
+            claims,
+            suspended,
+            serial: 0,
+            contested_until: Deadline(0),
+            awaiting: false,
+            published: false,
+            is_settled: false,
+        };
+        self.by_conn.insert(conn, party);
+    }
+
+    #[must_use]
+    pub fn get(&self, conn: ConnId) -> Option<&WebSocketClient> {
+        self.by_conn.get(conn)
+    }
+
+    #[must_use]
+    pub fn all(&self) -> &ConnMap<WebSocketClient> {
+        &self.by_conn
+    }
+
+    /// Returns whether no claim is waiting to be withdrawn.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.disconnected.is_empty()
+    }
+
+    pub fn set_hello(&mut self, conn: ConnId, hello: Hello) {
+        let Some(party) = self.by_conn.get_mut(conn) else { return };
+        self.shared.update_reserved_bytes(&self.metrics, 0, hello.footprint());
+        self.shared.counts.parties.fetch_add(1, Ordering::Relaxed);
+        party.serial = hello.client_tag().map_or(0, |client| self.shared.counts.siblings.connect(client));
+        party.hello = Some(Box::new(hello));
+    }
+
+    /// Ties a client to this core. Returns whether it could have moved until now, because no other core knew of it.
+    #[inline]
+    pub(super) fn pin_to_core(&mut self, conn: ConnId) -> bool {
+        self.by_conn.get_mut(conn).is_some_and(|party| {
+            !std::mem::replace(&mut party.is_settled, true) && party.claims.is_empty() && party.suspended.is_empty()
+        })
+    }
+
+    /// Removes a client without claims that leaves this core. It still counts as connected.
+    pub(in crate::relay) fn remove_for_migration(&mut self, conn: ConnId) -> Option<WebSocketClient> {
+        let party = self.by_conn.remove(conn)?;
+        self.shared.update_reserved_bytes(&self.metrics, party.hello.as_ref().map_or(0, |hello| hello.footprint()), 0);
+        Some(party)
+    }
+
+    pub(in crate::relay) fn add_migrated(&mut self, conn: ConnId, party: WebSocketClient) {
+        self.shared.update_reserved_bytes(&self.metrics, 0, party.hello.as_ref().map_or(0, |hello| hello.footprint()));
+        self.by_conn.insert(conn, party);
+    }
+
+    /// Records that a client has published an event. Returns the claim that the event begins or ends (§6.2).
+    pub fn record_published_event(&mut self, conn: ConnId, event: &Event<'_>) -> Option<ClaimChange> {
+        let party = self.by_conn.get_mut(conn)?;
+        party.published = true;
+        let hello = party.hello.as_ref()?;
+        let session = event.session()?;
+        let before = party.claims.bytes();
+        let begins = if event.kind() == "session.ended" {
+            party.claims.unclaim(session).then_some(None)
+        } else if hello.role.is_emitter() && event.scope() == Scope::Session {
+            party.claims.claim(session).map(|name| Some((name, hello.control.clone())))
+        } else {
+            None
+        };
+        self.shared.update_reserved_bytes(&self.metrics, before, party.claims.bytes());
+        if let (Some(Some(_)), Some(client)) = (&begins, hello.client_tag()) {
+            self.shared.counts.siblings.count_claim(client, Some(party.serial));
+        }
+        begins.map(|begins| ClaimChange { event: 0, conn, begins })
+    }
+
+    /// Restores claims while the limits on claims allow it, and removes the others from `sessions`.
+    pub(super) fn restore_claims(&mut self, conn: ConnId, sessions: &mut Vec<Arc<str>>) {
+        let may_claim = |party: &&mut WebSocketClient| {
+            party.suspended.is_empty() && !self.shared.would_exceed_subscription_limit(0)
+        };
+        let Some(party) = self.by_conn.get_mut(conn).filter(may_claim) else {
+            return sessions.clear();
+        };
+        let (limits, before) = (&self.shared.limits, party.claims.bytes());
+        let (max, bytes_max) = (limits.claims_per_connection_max, limits.connection_subscription_bytes_max());
+        sessions.retain(|session| party.claims.restore(session, max, bytes_max));
+        self.shared.update_reserved_bytes(&self.metrics, before, party.claims.bytes());
+    }
+
+    /// Returns whether the client has published since the last call.
+    pub fn take_published_flag(&mut self, conn: ConnId) -> bool {
+        self.by_conn.get_mut(conn).is_some_and(|party| std::mem::take(&mut party.published))
+    }
+
+    /// Removes the client's oldest claim if a per-connection or process-wide limit on claims is exceeded.
+    pub fn pop_excess_claim(&mut self, conn: ConnId) -> Option<Arc<str>> {
+        let limits = &self.shared.limits;
+        let max = if self.shared.would_exceed_subscription_limit(0) { 1 } else { limits.claims_per_connection_max };
+        let party = self.by_conn.get_mut(conn)?;
+        let before = party.claims.bytes();
+        let session = party.claims.pop_oldest_over_limit(max, limits.connection_subscription_bytes_max())?;
+        self.shared.update_reserved_bytes(&self.metrics, before, party.claims.bytes());
+        Some(session)
+    }
+
+    /// Marks a client as waiting for a reply. Call this before sending the request, because a request to the same core
+    /// may be answered at once.
+    pub fn set_awaiting_reply(&mut self, conn: ConnId) {
+        if let Some(party) = self.by_conn.get_mut(conn) {
+            party.awaiting = true;
+        }
+    }
+
+    /// Clears the mark of [`WebSocketClients::set_awaiting_reply`]. Returns whether it was set.
+    pub fn take_awaiting_reply(&mut self, conn: ConnId) -> bool {
+        self.by_conn.get_mut(conn).is_some_and(|party| std::mem::take(&mut party.awaiting))
+    }
+
+    /// Ends the claims of a client that is being disconnected. It can receive no more commands, although its socket may
+    /// still be open.
+    pub fn on_disconnecting(&mut self, conn: ConnId) {
+        self.drop_suspended_claims(conn);
+        if let Some(party) = self.by_conn.get_mut(conn) {
+            let claims = std::mem::take(&mut party.claims);
+            self.schedule_claim_withdrawal(conn, claims);
+        }
+    }
+
+    /// Removes a closed connection and schedules the withdrawal of its claims.
+    pub fn on_closed(&mut self, conn: ConnId) {
+        self.drop_suspended_claims(conn);
+        let Some(party) = self.by_conn.remove(conn) else { return };
+        if let Some(hello) = &party.hello {
+            self.shared.counts.parties.fetch_sub(1, Ordering::Relaxed);
+            if let Some(client) = hello.client_tag() {
+                self.shared.counts.siblings.disconnect(client, party.serial);
+            }
+            self.shared.update_reserved_bytes(&self.metrics, hello.footprint(), 0);
+        }
+        self.schedule_claim_withdrawal(conn, party.claims);
+    }
+
+    pub(super) fn mark_claims_contested(&mut self, conn: ConnId, until: Deadline) {
+        if let Some(party) = self.by_conn.get_mut(conn) {
+            party.contested_until = until;
+        }
+    }
+
+    /// Withdraws a client's claims and keeps their names. Unlike [`Self::withdraw_scheduled_claims`], this withdraws all at once,
+    /// because the client's next event may claim one of the sessions again.
+    pub(super) fn suspend_claims(&mut self, conn: ConnId, sent: &mut RelayMailQueue) {
+        let Some(WebSocketClient { claims, suspended, .. }) = self.by_conn.get_mut(conn) else { return };
+        withdraw_claims(&self.shared, conn, claims.iter_from(0).map(|(_, session)| session), sent);
+        *suspended = std::mem::take(claims);
+    }
+
+    /// Moves a client's suspended claims back. Returns the client if it had any.
+    pub(super) fn resume_claims(&mut self, conn: ConnId) -> Option<&WebSocketClient> {
+        let party = self.by_conn.get_mut(conn).filter(|party| !party.suspended.is_empty())?;
+        party.claims = std::mem::take(&mut party.suspended);
+        Some(party)
+    }
+
+    fn drop_suspended_claims(&mut self, conn: ConnId) {
+        if let Some(party) = self.by_conn.get_mut(conn).filter(|party| !party.suspended.is_empty()) {
+            self.shared.update_reserved_bytes(&self.metrics, std::mem::take(&mut party.suspended).bytes(), 0);
+        }
+    }
+
+    fn schedule_claim_withdrawal(&mut self, conn: ConnId, claims: ClaimedSessions) {
+        if !claims.is_empty() {
+            self.disconnected.push_back((conn, claims));
+        }
+    }
+
+    /// Withdraws a limited number of disconnected clients' claims. Their events must already have been sent to the
+    /// owners.
+    pub fn withdraw_scheduled_claims(&mut self, sent: &mut RelayMailQueue) {
+        let mut left = self.shared.budgets.claims_ended;
+        while left > 0
+            && let Some((conn, claims)) = self.disconnected.front_mut()
+        {
+            let before = claims.bytes();
+            let sessions = std::iter::from_fn(|| claims.pop_oldest()).take(left);
+            left -= withdraw_claims(&self.shared, *conn, sessions, sent);
+            self.shared.update_reserved_bytes(&self.metrics, before, claims.bytes());
+            if claims.is_empty() {
+                self.disconnected.pop_front();
+            }
+        }
+    }
+}
+
+/// Tells the owners of `sessions` that a connection no longer claims them. Returns the number of sessions.
+fn withdraw_claims(
+    shared: &Shared,
+    conn: ConnId,
+    sessions: impl Iterator<Item = impl AsRef<str>>,
+    sent: &mut RelayMailQueue,
+) -> usize {
+    let groups = shared.owners.group_by_owner(sessions.map(|session| Box::<str>::from(session.as_ref())));
+    let count = groups.iter().map(|(_, sessions)| sessions.len()).sum();
+    sent.extend(
+        groups.into_iter().map(|(to, sessions)| (to, RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }))),
+    );
+    count
+}

@@ -1,0 +1,421 @@
+//! Builds one core's part of the roster (protocol §6.7) or of `GET /connections` (§4), over several event loop
+//! iterations.
+//!
+//! Each list takes two passes. The first measures every connection's entries ([`SizeHistogram`]). The second writes them,
+//! oldest claims first, up to the same byte limit for each connection. A pass stops when its budget is spent, and
+//! resumes by connection slot and claim number.
+//!
+//! Invariants: if a connection closes between two steps, its partly written entries are removed. A part never exceeds
+//! its size limit, even if claims were added after the first pass.
+
+use std::collections::VecDeque;
+
+use crate::engine::service::{ConnId, CoreId};
+use crate::limits::LISTED_NAME_BYTES_MAX;
+use crate::protocol::conn_map::ConnMap;
+use crate::wire::json;
+
+use crate::relay::filter::grants::GrantList;
+use crate::relay::mail::connection_list::{ListKind, ListPart, ListPartRequest};
+use crate::relay::mail::list_size_limit::SizeHistogram;
+use crate::relay::websocket::hello::{ListEntryTemplate, WebSocketClient};
+
+/// One unit of work is a connection, a claim, or this many bytes.
+const BYTES_PER_WORK_UNIT: usize = 64;
+
+#[derive(Debug, Default)]
+pub struct ListPartQueue {
+    asked: VecDeque<ListPartBuilder>,
+}
+
+impl ListPartQueue {
+    /// Queues a request from the core `from` for a part of at most `bytes_max` bytes.
+    pub fn push(&mut self, from: CoreId, ask: ListPartRequest, bytes_max: usize) {
+        self.asked.push_back(ListPartBuilder::new(from, ask, bytes_max));
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.asked.is_empty()
+    }
+
+    /// Does up to `budget` units of work on the first request. Once it is complete, returns the requesting core and the
+    /// part.
+    pub fn step(
+        &mut self,
+        parties: &ConnMap<WebSocketClient>,
+        subscriptions: &dyn Fn(ConnId) -> usize,
+        budget: usize,
+    ) -> Option<(CoreId, ListPart)> {
+        let mut budget = ListWorkBudget(budget);
+        let listing = self.asked.front_mut()?;
+        if !listing.step(parties, subscriptions, &mut budget) {
+            return None;
+        }
+        self.asked.pop_front().map(ListPartBuilder::into_part)
+    }
+}
+
+/// The units of work left in this iteration.
+#[derive(Debug)]
+struct ListWorkBudget(usize);
+
+impl ListWorkBudget {
+    fn spend(&mut self, bytes: usize) {
+        self.0 = self.0.saturating_sub(1 + bytes / BYTES_PER_WORK_UNIT);
+    }
+}
+
+/// The progress within one connection's entries.
+#[derive(Debug)]
+struct ConnectionListProgress {
+    conn: ConnId,
+    template: ListEntryTemplate,
+    next_claim: u64,
+    /// The offset in the part at which this connection's entries begin.
+    start: usize,
+    /// The bytes of its entries so far, including the template's tail.
+    bytes: usize,
+    is_first: bool,
+}
+
+/// A part that is being measured or written.
+#[derive(Debug)]
+struct ListPartBuilder {
+    from: CoreId,
+    list: ListKind,
+    /// Maximum bytes per connection.
+    share: usize,
+    bytes_max: usize,
+    /// `Some` in the measuring pass.
+    sizes: Option<Box<SizeHistogram>>,
+    written: Vec<u8>,
+    truncated: bool,
+    slot: u32,
+    current: Option<ConnectionListProgress>,
+    scratch: Vec<u8>,
+    grants: Option<GrantList>,
+}
+
+impl ListPartBuilder {
+    fn new(from: CoreId, ask: ListPartRequest, bytes_max: usize) -> Self {
+        let (list, share, sizes) = match ask {
+            // Measuring a connection can stop once it alone exceeds the whole limit.
+            ListPartRequest::Sizes(list) => (list, bytes_max, Some(Box::default())),
+            ListPartRequest::Entries { list, share } => (list, share, None),
+            ListPartRequest::Within(inner) => {
+                return Self { grants: Some(inner.1), ..Self::new(from, inner.0, bytes_max) };
+            }
+        };
+        let (written, scratch) = (Vec::new(), Vec::new());
+        Self {
+            from,
+            list,
+            share,
+            bytes_max,
+            sizes,
+            written,
+            truncated: false,
+            slot: 0,
+            current: None,
+            scratch,
+            grants: None,
+        }
+    }
+
+    fn into_part(self) -> (CoreId, ListPart) {
+        let Self { from, sizes, written, truncated, .. } = self;
+        let part = match sizes {
+            Some(sizes) => ListPart::Sizes(sizes),
+            None => ListPart::Entries { entries: written, truncated },
+        };
+        (from, part)
+    }
+
+    /// Continues until the budget is spent. Returns whether the part is complete.
+    fn step(
+        &mut self,
+        parties: &ConnMap<WebSocketClient>,
+        subscriptions: &dyn Fn(ConnId) -> usize,
+        budget: &mut ListWorkBudget,
+    ) -> bool {
+        while budget.0 > 0 {
+            if let Some(current) = self.current.take() {
+                self.current = self.continue_connection(parties, current, budget);
+                continue;
+            }
+            if self.slot >= parties.slot_count() {
+                return true;
+            }
+            budget.spend(0);
+            let found = parties.get_by_slot(self.slot);
+            self.slot += 1;
+            let Some((conn, party)) = found else { continue };
+            let Some(template) = party.list_entry_template(self.list, || subscriptions(conn)) else { continue };
+            // Building the template scans the whole hello, however little of it is listed.
+            budget.spend(template.bytes().max(party.hello.as_ref().map_or(0, |hello| hello.footprint())));
+            self.current = self.begin_connection(conn, template);
+        }
+        false
+    }
+
+    /// Begins a connection's entries. Returns `None` if even the text without claims does not fit.
+    fn begin_connection(&mut self, conn: ConnId, template: ListEntryTemplate) -> Option<ConnectionListProgress> {
+        let start = self.written.len();
+        // A non-empty head also counts the comma before it.
+        let bytes = template.head.len() + template.tail.len() + usize::from(!template.head.is_empty());
+        if self.sizes.is_none() {
+            if !self.fits(start, bytes) {
+                self.truncated = true;
+                return None;
+            }
+            if !template.head.is_empty() {
+                push_separator(&mut self.written);
+                self.written.extend_from_slice(&template.head);
+            }
+        }
+        Some(ConnectionListProgress { conn, template, next_claim: 0, start, bytes, is_first: true })
+    }
+
+    /// Returns whether `bytes` bytes for one connection fit at the offset `start`.
+    fn fits(&self, start: usize, bytes: usize) -> bool {
+        bytes <= self.share && start + bytes <= self.bytes_max
+    }
+
+    /// Continues with a connection's claims. Returns `None` once the connection is finished.
+    fn continue_connection(
+        &mut self,
+        parties: &ConnMap<WebSocketClient>,
+        mut current: ConnectionListProgress,
+        budget: &mut ListWorkBudget,
+    ) -> Option<ConnectionListProgress> {
+        let Some(party) = parties.get(current.conn) else {
+            self.written.truncate(current.start);
+            return None;
+        };
+        let agent = self.grants.as_ref().and_then(|_| party.hello.as_ref()?.agent_name());
+        for (number, session) in party.claims.iter_from(current.next_claim) {
+            if budget.0 == 0 {
+                return Some(current);
+            }
+            current.next_claim = number + 1;
+            if self.grants.as_ref().is_some_and(|grants| !grants.may_reveal_session(session, agent.as_deref())) {
+                budget.spend(0);
+                continue;
+            }
+            let is_listed = session.len() <= LISTED_NAME_BYTES_MAX;
+            self.scratch.clear();
+            if is_listed {
+                json::write_string(&mut self.scratch, session);
+            }
+            budget.spend(self.scratch.len());
+            let ListEntryTemplate { item, suffix, .. } = &current.template;
+            let more = if is_listed { 1 + item.len() + self.scratch.len() + suffix.len() } else { 0 };
+            let fits = self.fits(current.start, current.bytes + more);
+            if self.sizes.is_some() {
+                current.bytes += more;
+                if !fits {
+                    break;
+                }
+                continue;
+            }
+            self.truncated |= !fits || !is_listed;
+            if !fits {
+                break;
+            }
+            if is_listed {
+                budget.spend(suffix.len());
+                let begins_list = current.is_first && !current.template.head.is_empty();
+                if !begins_list {
+                    push_separator(&mut self.written);
+                }
+                [item.as_bytes(), &self.scratch, suffix].iter().for_each(|piece| self.written.extend_from_slice(piece));
+                current.bytes += more;
+                current.is_first = false;
+            }
+        }
+        match &mut self.sizes {
+            Some(sizes) => sizes.add(current.bytes),
+            None => self.written.extend_from_slice(&current.template.tail),
+        }
+        None
+    }
+}
+
+fn push_separator(out: &mut Vec<u8>) {
+    if !out.is_empty() {
+        out.push(b',');
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::relay::websocket::claimed_sessions::ClaimedSessions;
+    use crate::relay::websocket::hello::Hello;
+
+    const FIRST: CoreId = CoreId(0);
+    const BUDGET: usize = 8;
+
+    fn conn_id(slot: u32) -> ConnId {
+        ConnId { slot, generation: 0 }
+    }
+
+    /// Returns a client with the claims `s0`, `s1`, …
+    fn client_with_claims(agent: &str, claims: usize) -> WebSocketClient {
+        let hello = format!(r#"{{"type":"hello","versions":["0.1"],"role":"both","identity":{{"agent":"{agent}"}}}}"#);
+        let mut party = WebSocketClient {
+            since: std::time::UNIX_EPOCH,
+            hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
+            claims: ClaimedSessions::default(),
+            suspended: ClaimedSessions::default(),
+            serial: 0,
+            contested_until: crate::base::time::Deadline(0),
+            awaiting: false,
+            published: false,
+            is_settled: false,
+        };
+        for claim in 0..claims {
+            party.claims.claim(&format!("s{claim}"));
+        }
+        party
+    }
+
+    fn clients_with_claims(claims: &[usize]) -> ConnMap<WebSocketClient> {
+        let mut parties = ConnMap::default();
+        for (slot, claims) in (0..).zip(claims) {
+            parties.insert(conn_id(slot), client_with_claims(&format!("a{slot}"), *claims));
+        }
+        parties
+    }
+
+    /// Returns the requested part and the number of steps that it took.
+    fn build_part(parties: &ConnMap<WebSocketClient>, ask: ListPartRequest, bytes_max: usize) -> (ListPart, usize) {
+        let mut listings = ListPartQueue::default();
+        listings.push(FIRST, ask, bytes_max);
+        for steps in 1.. {
+            assert!(!listings.is_empty());
+            if let Some((to, part)) = listings.step(parties, &|_| 2, BUDGET) {
+                assert_eq!(to, FIRST);
+                assert!(listings.is_empty());
+                return (part, steps);
+            }
+        }
+        unreachable!()
+    }
+
+    /// Returns a list's entries and whether it was truncated.
+    fn build_entries(
+        parties: &ConnMap<WebSocketClient>,
+        list: ListKind,
+        share: usize,
+        bytes_max: usize,
+    ) -> (String, bool) {
+        match build_part(parties, ListPartRequest::Entries { list, share }, bytes_max).0 {
+            ListPart::Entries { entries, truncated } => (String::from_utf8(entries).unwrap(), truncated),
+            ListPart::Sizes(_) => panic!("sizes were not asked for"),
+        }
+    }
+
+    fn measure_sizes(parties: &ConnMap<WebSocketClient>, list: ListKind, bytes_max: usize) -> SizeHistogram {
+        match build_part(parties, ListPartRequest::Sizes(list), bytes_max).0 {
+            ListPart::Sizes(sizes) => *sizes,
+            ListPart::Entries { .. } => panic!("entries were not asked for"),
+        }
+    }
+
+    #[test]
+    fn each_step_stays_within_its_budget() {
+        for list in [ListKind::Roster, ListKind::Connections] {
+            for ask in [ListPartRequest::Sizes(list), ListPartRequest::Entries { list, share: usize::MAX }] {
+                let (_, steps) = build_part(&clients_with_claims(&[1000]), ask.clone(), usize::MAX);
+                assert!(steps >= 1000 / BUDGET, "{ask:?}: {steps} steps");
+                let (_, steps) = build_part(&clients_with_claims(&[0; 1000]), ask.clone(), usize::MAX);
+                assert!(steps >= 1000 / BUDGET, "{ask:?}: {steps} steps");
+            }
+        }
+        let mut one = ConnMap::default();
+        one.insert(conn_id(999), client_with_claims("late", 1));
+        let (_, steps) = build_part(&one, ListPartRequest::Sizes(ListKind::Roster), usize::MAX);
+        assert!(steps >= 1000 / BUDGET, "empty slots should count against the budget");
+    }
+
+    #[test]
+    fn a_list_is_complete_when_its_measured_size_fits() {
+        let all = clients_with_claims(&[2, 0, 1]);
+        let (roster, truncated) = build_entries(&all, ListKind::Roster, usize::MAX / 2, usize::MAX / 2);
+        let expected =
+            [("s0", "a0"), ("s1", "a0"), ("s0", "a2")].map(|(s, a)| format!(r#"{{"session":"{s}","agent":"{a}"}}"#));
+        assert_eq!((roster.as_str(), truncated), (expected.join(",").as_str(), false));
+        let (connections, truncated) = build_entries(&all, ListKind::Connections, usize::MAX / 2, usize::MAX / 2);
+        let expected = [("a0", r#""s0","s1""#), ("a1", ""), ("a2", r#""s0""#)].map(|(agent, sessions)| {
+            format!(r#"{{"role":"both","agent":"{agent}","identity":{{"agent":"{agent}"}},"accepts":null,"sessions":[{sessions}],"subscriptions":2,"since":"1970-01-01T00:00:00Z"}}"#)
+        });
+        assert_eq!((connections.as_str(), truncated), (expected.join(",").as_str(), false));
+
+        for (list, written) in [(ListKind::Roster, roster), (ListKind::Connections, connections)] {
+            // Every entry is counted with a comma.
+            let enough = written.len() + 8;
+            let share = measure_sizes(&all, list, enough).per_connection_limit(enough);
+            assert_eq!(build_entries(&all, list, share, enough), (written, false));
+        }
+    }
+
+    #[test]
+    fn truncation_omits_only_the_largest_clients_newest_claims() {
+        let all = clients_with_claims(&[1, 500, 2]);
+        for list in [ListKind::Roster, ListKind::Connections] {
+            for bytes_max in [460, 1000, 2000] {
+                let share = measure_sizes(&all, list, bytes_max).per_connection_limit(bytes_max);
+                let (told, truncated) = build_entries(&all, list, share, bytes_max);
+                assert!(truncated && told.len() <= bytes_max && told.len() > bytes_max / 2, "{told}");
+                let told: serde_json::Value = serde_json::from_str(&format!("[{told}]")).unwrap();
+                let mut claims = [0; 3];
+                for entry in told.as_array().unwrap() {
+                    let slot: usize = entry["agent"].as_str().unwrap()[1..].parse().unwrap();
+                    match list {
+                        ListKind::Roster => {
+                            assert_eq!(entry["session"], format!("s{}", claims[slot]), "the oldest come first");
+                            claims[slot] += 1;
+                        }
+                        ListKind::Connections => claims[slot] = entry["sessions"].as_array().unwrap().len(),
+                    }
+                }
+                assert_eq!((claims[0], claims[2]), (1, 2));
+                assert!(claims[1] > 2 && claims[1] < 500, "{claims:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_oversized_session_name_is_omitted_and_the_others_are_listed() {
+        let mut all = clients_with_claims(&[1]);
+        let party = all.get_mut(conn_id(0)).unwrap();
+        party.claims.claim(&"x".repeat(LISTED_NAME_BYTES_MAX + 1));
+        party.claims.claim("behind");
+        for list in [ListKind::Roster, ListKind::Connections] {
+            let (told, truncated) = build_entries(&all, list, usize::MAX / 2, usize::MAX / 2);
+            assert!(truncated && told.contains("s0") && told.contains("behind") && !told.contains("xx"), "{told}");
+        }
+    }
+
+    #[test]
+    fn a_client_that_disconnects_while_being_listed_is_omitted() {
+        for list in [ListKind::Roster, ListKind::Connections] {
+            let mut all = clients_with_claims(&[1, 100, 1]);
+            let mut listings = ListPartQueue::default();
+            listings.push(FIRST, ListPartRequest::Entries { list, share: 100_000 }, 100_000);
+            for _ in 0..4 {
+                assert!(listings.step(&all, &|_| 0, BUDGET).is_none());
+            }
+            all.remove(conn_id(1));
+            all.insert(ConnId { slot: 1, generation: 1 }, client_with_claims("stranger", 1));
+            let part = std::iter::repeat_with(|| listings.step(&all, &|_| 0, BUDGET)).flatten().next();
+            let Some((_, ListPart::Entries { entries, truncated: false })) = part else { panic!("{part:?}") };
+            let told: serde_json::Value = serde_json::from_slice(&[b"[", &entries[..], b"]"].concat()).unwrap();
+            let agents: Vec<&str> =
+                told.as_array().unwrap().iter().map(|entry| entry["agent"].as_str().unwrap()).collect();
+            assert_eq!(agents, ["a0", "a2"]);
+        }
+    }
+}

@@ -1,0 +1,409 @@
+//! Handles the messages of `/socket` in order: first the hello, then events and requests (protocol §6).
+//!
+//! A message whose reply depends on other cores (`subscribe`, `roster` or a command) pauses reading until the reply is
+//! queued, so that replies keep the order of the messages. A `ping` after events does not (`reply_window.rs`). A large
+//! message pauses reading while it is parsed over several event loop iterations. It is handled even if its connection
+//! closes meanwhile.
+
+use std::sync::Arc;
+
+use tracing::{debug, info, warn};
+
+use crate::base::excerpt::excerpt;
+use crate::base::time::Deadline;
+use crate::engine::service::{ConnId, ConnName, Flow, Message, Outbox, Post, WebSocketClose};
+use crate::limits::CONNECTION_BYTES;
+use crate::ops::auth::AUDIT_TARGET;
+use crate::ops::metrics::{CommandOutcome, RejectionCode};
+use crate::protocol::binding::Binding;
+use crate::protocol::body::BatchFormatError;
+use crate::protocol::moment::unix_millis;
+use crate::protocol::principal::Principal;
+use crate::protocol::refusal::Refusal;
+use crate::wire::json;
+use crate::wire::websocket::close::CloseCode;
+
+use crate::relay::Relay;
+use crate::relay::error::ErrorCode;
+use crate::relay::event::Batch;
+use crate::relay::event::{Event, EventError, IncrementalParse, Scope};
+use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
+use crate::relay::frames::{discovery, message};
+use crate::relay::ingest::event_too_large;
+use crate::relay::mail::{Command, OwnerInput, RelayMail};
+use crate::relay::shared::REMEMBERS_TOO_MUCH;
+use crate::relay::sibling_connections::SiblingTable;
+use crate::relay::websocket::hello::{Hello, HelloError};
+use crate::relay::websocket::request::{FrameRequest, RequestContext};
+use crate::relay::websocket::roster::ListRequest;
+
+pub(in crate::relay) const HELLO_TIMEOUT: HelloError = HelloError {
+    code: ErrorCode::HelloRequired,
+    detail: "AEP_HELLO_TIME: the WebSocket's first message (hello) did not arrive in time",
+};
+
+/// A message that is handled in a later iteration, because it is large, is rate-limited or follows a pending reply.
+#[derive(Debug)]
+pub(in crate::relay) struct DeferredMessage {
+    conn: ConnId,
+    text: Vec<u8>,
+    parse: IncrementalParse,
+    /// Stored here because the message may be handled after its connection has closed.
+    principal: Option<Arc<Principal>>,
+    /// Whether the principal's rates have already been charged for it.
+    is_charged: bool,
+}
+
+impl Relay {
+    /// Handles a WebSocket message, or queues it if it is large.
+    pub(in crate::relay) fn handle_message(
+        &mut self,
+        out: &mut dyn Post<RelayMail>,
+        conn: ConnId,
+        message: Message<'_>,
+    ) -> Flow {
+        let Some(party) = self.parties.get(conn) else { return Flow::Continue };
+        let awaits_hello = party.hello.is_none();
+        if !party.suspended.is_empty() {
+            self.resume_claims(conn);
+        }
+        let principal = self.principals.get(conn).cloned();
+        match message {
+            Message::Text(text) if awaits_hello => {
+                return self.handle_hello(out.outbox(), conn, &text, principal.as_deref());
+            }
+            Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
+                self.parties.pin_to_core(conn);
+                self.deferred.push_back(self.deferred_message(conn, text.into_vec()));
+                self.parties.set_awaiting_reply(conn);
+                return Flow::Park;
+            }
+            Message::Text(text) => return self.handle_text(out, conn, &text, None, principal.as_deref(), false),
+            Message::TooLarge => {
+                let detail = "AEP_HELLO_BYTES: the WebSocket's first message (hello) is too large; shorten it";
+                reject_hello(out.outbox(), conn, HelloError { code: ErrorCode::InvalidHello, detail });
+            }
+        }
+        Flow::Continue
+    }
+
+    /// Continues parsing the first deferred message, and handles it once it is complete.
+    pub(in crate::relay) fn parse_deferred_message(&mut self, out: &mut dyn Post<RelayMail>, budget: &mut usize) {
+        let Some(message) = self.deferred.front_mut() else { return };
+        // A parse error is reported to the client below.
+        if message.parse.walk(&message.text, budget) == Ok(false) {
+            *budget = 0;
+            return;
+        }
+        let Some(DeferredMessage { conn, text, parse, principal, is_charged }) = self.deferred.pop_front() else {
+            return;
+        };
+        self.parties.take_awaiting_reply(conn);
+        self.inflow.record_processed(text.len());
+        if self.handle_text(out, conn, &text, Some(parse), principal.as_deref(), is_charged) == Flow::Continue {
+            out.outbox().resume(conn);
+        }
+    }
+
+    /// Handles an event, command or request. `sliced` is the finished scan of a deferred message.
+    fn handle_text(
+        &mut self,
+        out: &mut dyn Post<RelayMail>,
+        conn: ConnId,
+        text: &[u8],
+        sliced: Option<IncrementalParse>,
+        principal: Option<&Principal>,
+        is_charged: bool,
+    ) -> Flow {
+        let parsed = match &sliced {
+            Some(sliced) => self.parser.finish(text, sliced),
+            None => self.parser.parse(text),
+        };
+        match parsed {
+            Ok(event) if event.raw().len() > self.ingest.event_bytes_max() => {
+                let Refusal { code, detail, .. } = event_too_large(self.ingest.event_bytes_max());
+                self.metrics.rejected.increment(code.into());
+                let error = message::encode_event_error(Some(event.id()), code, &detail);
+                return self.reject_message(out.outbox(), conn, code, error);
+            }
+            Ok(event) if event.scope() == Scope::Command => {
+                if self.windows.has_pending(conn) {
+                    return self.hold_message(conn, text);
+                }
+                self.parties.pin_to_core(conn);
+                let mut batch = Batch::default();
+                batch.push(event);
+                self.handle_command(out.outbox(), conn, batch, principal);
+            }
+            Ok(event)
+                if principal.is_some_and(|principal| !ActivityGrants::for_principal(principal).may_publish(&event)) =>
+            {
+                let error = message::encode_event_error(Some(event.id()), ErrorCode::NotGranted, NO_PUBLISH);
+                self.metrics.rejected.increment(ErrorCode::NotGranted.into());
+                return self.reject_message(out.outbox(), conn, ErrorCode::NotGranted, error);
+            }
+            Ok(event) => {
+                if self.parties.pin_to_core(conn) {
+                    let home = event.session().map(|session| self.shared.owners.session_home(session));
+                    if self.affinity.move_to_owner_core(out.outbox(), conn, home, Some(text)) {
+                        return Flow::Park;
+                    }
+                }
+                if let Some(principal) = principal
+                    && !is_charged
+                    && let Some(at) = principal.usage.charge(text.len(), out.out().now())
+                {
+                    return self.throttle_event(out.outbox(), conn, text, at);
+                }
+                let claim = self.parties.record_published_event(conn, &event);
+                let bytes = event.raw().len();
+                self.ingest.push_websocket_event(&self.shared, event, claim, principal);
+                // Check the backpressure before `end_excess_claims` can send the event.
+                self.report_backlog(out.outbox());
+                let room = self.websocket_capacity(out);
+                self.end_excess_claims(out, conn);
+                if !self.allowances.charge_accepted(room, conn, bytes, out.out().now()) {
+                    self.parked.push(conn);
+                    return Flow::Park;
+                }
+            }
+            Err(EventError::Undotted) => {
+                if self.handle_request(out, conn, text, principal) == Flow::Park {
+                    return Flow::Park;
+                }
+            }
+            Err(fault) => {
+                let (code, error) = invalid_event_error(&fault, text, sliced.is_none());
+                self.metrics.rejected.increment(code.into());
+                return self.reject_message(out.outbox(), conn, code, error);
+            }
+        }
+        match self.parties.get(conn) {
+            Some(party) if party.awaiting => Flow::Park,
+            _ => Flow::Continue,
+        }
+    }
+
+    fn handle_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], principal: Option<&Principal>) -> Flow {
+        let (name, now_ms) = (principal.map(|principal| &*principal.name), unix_millis(out.time_of_day()));
+        match Hello::parse(text).map(|hello| hello.with_client_tag(name, now_ms)) {
+            Ok(hello)
+                if self.affinity.move_to_owner_core(out, conn, self.home_core_for_reconnect(&hello), Some(text)) =>
+            {
+                return Flow::Park;
+            }
+            Ok(hello) => self.accept_hello(out, conn, hello),
+            Err(fault) => reject_hello(out, conn, fault),
+        }
+        Flow::Continue
+    }
+
+    fn accept_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, hello: Hello) {
+        if !hello.role.is_emitter() && out.is_above_limit(conn) {
+            // The reserve is for publishers (`gateway/publisher_reserve.rs`).
+            self.metrics.refused.increment();
+            return out
+                .close_websocket(conn, WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: "busy" });
+        }
+        let bytes = hello.footprint();
+        // The client cannot shorten its entry in the sibling table, so that does not make its hello a large one.
+        let sibling_bytes = hello.client_tag().map_or(0, |_| SiblingTable::CLIENT_BYTES);
+        if bytes - sibling_bytes > CONNECTION_BYTES && self.shared.should_reject_reservation(bytes, out.now()) {
+            return reject_hello(out, conn, HelloError { code: ErrorCode::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
+        }
+        out.disarm(conn);
+        out.tolerate_silence(conn, hello.role.is_emitter());
+        self.parties.set_hello(conn, hello);
+        self.reader.add_consumer(conn, Binding::WebSocket);
+        let hello = discovery::hello_json(&self.shared.instance, self.advertised_store());
+        self.reader.push_frame(out, conn, &message::encode_hello(&hello));
+        self.on_client_connected(out, conn);
+    }
+
+    fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
+        let event = batch.event(0);
+        let allowed = principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows(&event));
+        if self.shared.limits.logs_commands {
+            log_command(ConnName(out.core(), conn), &event, principal, allowed);
+        }
+        if !self.shared.control || !allowed {
+            self.metrics.commands.increment(CommandOutcome::Unauthorized);
+            let detail = if allowed {
+                "this relay is watch-only; set AEP_TOKEN on the relay to enable commands"
+            } else {
+                "the token does not have permission to send this command"
+            };
+            let error = message::encode_event_error(Some(event.id()), ErrorCode::Unauthorized, detail);
+            // No reply is pending before a command, so this one cannot fill the window.
+            let _continues = self.reject_message(out, conn, ErrorCode::Unauthorized, error);
+            return;
+        }
+        let owner = self.shared.owners.owner_of(event.session().unwrap_or_default());
+        let tick = self.shared.take_ticks(1);
+        self.parties.set_awaiting_reply(conn);
+        let command = Box::new(Command { batch, tick, sender: conn });
+        self.commands.push_back((owner, RelayMail::Owner(OwnerInput::Command(command))));
+    }
+
+    /// Ends the claims above a limit. The withdrawals follow the events that displaced the claims, and precede any
+    /// event that claims the same session again.
+    fn end_excess_claims(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
+        let Some(mut session) = self.parties.pop_excess_claim(conn) else { return };
+        self.flush_websocket_events(out);
+        loop {
+            let sessions = vec![Box::from(&*session)];
+            let owner = self.shared.owners.owner_of(session.as_bytes());
+            self.sent.push_back((owner, RelayMail::Owner(OwnerInput::Unclaim { conn, sessions })));
+            let Some(next) = self.parties.pop_excess_claim(conn) else { return };
+            session = next;
+        }
+    }
+
+    /// Handles a frame that is not an event. Returns [`Flow::Park`] if the connection moves to another core first, or
+    /// waits for its pending replies.
+    fn handle_request(
+        &mut self,
+        out: &mut dyn Post<RelayMail>,
+        conn: ConnId,
+        text: &[u8],
+        principal: Option<&Principal>,
+    ) -> Flow {
+        let Some(party) = self.parties.get(conn) else { return Flow::Continue };
+        let grants = principal.map(|principal| &ActivityGrants::for_principal(principal).read);
+        let (consumers, now) = (self.reader.consumers(), out.out().now());
+        let may_command =
+            principal.is_none_or(|principal| !ActivityGrants::for_principal(principal).command.is_empty());
+        let roster_grants = || principal.map(|principal| ActivityGrants::for_principal(principal).roster_grants());
+        match (RequestContext { shared: &self.shared, consumers, party, conn, now, grants, may_command })
+            .parse_request(text)
+        {
+            FrameRequest::Nothing => {}
+            // A pong after events confirms that they are buffered and that the resulting evictions are done.
+            FrameRequest::Pong(pong) if self.parties.take_published_flag(conn) => {
+                return self.reply_after_events(out.outbox(), conn, pong);
+            }
+            FrameRequest::Refused(code, error) => return self.reject_message(out.outbox(), conn, code, error),
+            FrameRequest::Pong(pong) => return self.reply_in_order(out.outbox(), conn, pong),
+            _ if self.windows.has_pending(conn) => return self.hold_message(conn, text),
+            FrameRequest::Subscribe(spec) => {
+                if self.parties.pin_to_core(conn)
+                    && self.affinity.move_to_owner_core(
+                        out.outbox(),
+                        conn,
+                        self.home_core_for_subscription(&spec),
+                        Some(text),
+                    )
+                {
+                    return Flow::Park;
+                }
+                self.flush_websocket_events(out);
+                self.parties.set_awaiting_reply(conn);
+                self.subscribe(out.outbox(), conn, spec);
+            }
+            FrameRequest::Unsubscribe(subs, answer) => {
+                for sub in subs {
+                    self.reader.unsubscribe(out.outbox(), &mut self.sent, sub);
+                }
+                self.reader.push_frame(out.outbox(), conn, &answer);
+            }
+            FrameRequest::Roster(id) if self.cluster.is_some() => {
+                self.flush_websocket_events(out);
+                self.parties.set_awaiting_reply(conn);
+                let grants = roster_grants();
+                let reveals = move |session: &str, agent: Option<&str>| {
+                    grants.as_ref().is_none_or(|grants| grants.may_reveal_session(session, agent))
+                };
+                self.request_cluster_roster(conn, id, Box::new(reveals));
+            }
+            FrameRequest::Roster(id) => {
+                self.parties.set_awaiting_reply(conn);
+                self.lists.queue_request(conn, ListRequest::Roster(id), roster_grants());
+            }
+        }
+        Flow::Continue
+    }
+
+    fn reject_message(&mut self, out: &mut dyn Outbox, conn: ConnId, code: ErrorCode, error: Vec<u8>) -> Flow {
+        debug!(conn = %ConnName(out.core(), conn), code = code.as_str(), "WebSocket message refused");
+        self.reply_in_order(out, conn, error)
+    }
+
+    fn deferred_message(&self, conn: ConnId, text: Vec<u8>) -> DeferredMessage {
+        let principal = self.principals.get(conn).cloned();
+        DeferredMessage { conn, text, parse: IncrementalParse::default(), principal, is_charged: false }
+    }
+
+    /// Holds back a message, and its connection, until the pending replies have been sent.
+    #[cold]
+    fn hold_message(&mut self, conn: ConnId, text: &[u8]) -> Flow {
+        self.windows.hold_message(conn, self.deferred_message(conn, text.to_vec()));
+        Flow::Park
+    }
+
+    /// Holds back a permitted event, and its connection, until the principal's rate allows the event.
+    #[cold]
+    fn throttle_event(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
+        if self.parties.get(conn).is_some() {
+            self.throttled
+                .insert(conn, DeferredMessage { is_charged: true, ..self.deferred_message(conn, text.to_vec()) });
+            out.arm(conn, until);
+        } else {
+            self.report_dropped_throttled_event(conn);
+        }
+        Flow::Park
+    }
+
+    /// Counts and logs a throttled event whose connection has ended. Publishing it would let a client exceed its rate
+    /// by reconnecting, and keeping it would take memory that no connection accounts for.
+    #[cold]
+    pub(in crate::relay) fn report_dropped_throttled_event(&self, conn: ConnId) {
+        self.metrics.rejected.increment(RejectionCode::RateLimited);
+        let conn = ConnName(self.core, conn);
+        warn!(
+            %conn,
+            "event not published: the publisher disconnected while being rate-limited by \
+             AEP_PRINCIPAL_RATE or AEP_PRINCIPAL_BYTE_RATE"
+        );
+    }
+}
+
+/// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.
+fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>, allowed: bool) {
+    let principal = principal.map_or("AEP_TOKEN", |principal| &principal.name);
+    let (command, session, id) = (excerpt(event.kind()), event.session().map(excerpt), excerpt(event.id()));
+    if allowed {
+        info!(target: AUDIT_TARGET, %conn, principal, command, session, id, allowed, "command received");
+    } else {
+        info!(%conn, principal, command, session, id, allowed, "command received");
+    }
+}
+
+/// Sends the error for an invalid or missing hello, and closes the connection (§6.1).
+pub(in crate::relay) fn reject_hello(out: &mut dyn Outbox, conn: ConnId, fault: HelloError) {
+    let HelloError { code, detail } = fault;
+    let error = match code {
+        ErrorCode::VersionUnsupported => message::encode_version_unsupported(detail),
+        _ => message::encode_error("", code, detail),
+    };
+    out.push_always(conn, &error, 0);
+    out.close_websocket(conn, WebSocketClose { code: CloseCode::POLICY_VIOLATION.value(), reason: code.as_str() });
+}
+
+/// Returns the code and the `error` frame for a message that is not a valid event.
+fn invalid_event_error(fault: &EventError, text: &[u8], is_small: bool) -> (ErrorCode, Vec<u8>) {
+    let (id, code) = match fault {
+        EventError::Json(_) | EventError::NotAnObject => (None, ErrorCode::InvalidJson),
+        EventError::Undotted => (None, ErrorCode::InvalidEvent),
+        EventError::Invalid { id, .. } => (id.as_deref(), ErrorCode::InvalidEvent),
+    };
+    let detail = match BatchFormatError::detect_in_event(text, fault.json_error()) {
+        Some(_) => format!("{fault}; send exactly one event per WebSocket message"),
+        None => fault.to_string(),
+    };
+    // An id that is itself invalid is repeated as it was sent.
+    let error = match (id.is_none() && is_small).then(|| json::scan(text)) {
+        Some(Ok(event)) => message::encode_error_with_id("cause", &message::request_id(event.root), code, &detail),
+        _ => message::encode_event_error(id, code, &detail),
+    };
+    (code, error)
+}

@@ -1,0 +1,82 @@
+//! Keeps a silent client from blocking or swallowing commands, without losing its later events (§6.2, §6.5).
+//!
+//! A busy agent that does not read its socket answers no pings, and would not notice a close either. Its connection
+//! therefore stays open, and only its claims are suspended until it is active again. The kernel ends the connection if
+//! the peer has vanished.
+//!
+//! A connection with a sibling (`relay/sibling_connections.rs`) keeps its claims, which would otherwise be restored to the sibling.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::engine::service::{ConnId, Outbox, Post};
+use crate::limits::PROBE_TIME;
+use crate::protocol::moment::unix_millis;
+use crate::relay::Relay;
+use crate::relay::mail::RelayMail;
+use crate::relay::websocket::hello::WebSocketClient;
+
+/// How often a silent claimant checks whether its sibling has fallen silent too.
+const SIBLING_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Relay {
+    /// Checks whether a claimant is alive, because another connection may have replaced it.
+    pub(in crate::relay) fn probe_claimant(&self, out: &mut dyn Outbox, conn: ConnId) {
+        if self.parties.get(conn).is_some_and(|party| !party.claims.is_empty() || !party.suspended.is_empty()) {
+            out.probe_peer(conn);
+        }
+    }
+
+    /// Probes a claimant, because another connection has published to one of its sessions.
+    pub(in crate::relay) fn probe_contested_claimant(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        // A stall of the core delays the probe's result.
+        self.parties.mark_claims_contested(conn, out.now().after(2 * PROBE_TIME));
+        self.probe_claimant(out, conn);
+    }
+
+    /// Suspends or resumes a client's claims, according to whether it is silent.
+    pub(in crate::relay) fn check_client_silence(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
+        let Some(party) = self.parties.get(conn) else { return };
+        let is_silent = out.out().is_silent(conn);
+        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) {
+            self.shared.counts.siblings.set_silent(client, party.serial, is_silent);
+        }
+        if !is_silent {
+            return self.resume_claims(conn);
+        }
+        if party.claims.is_empty() {
+            // A subscriber without a claim is taken for a consumer, which the idle timeout disconnects.
+            if party.suspended.is_empty() && !self.reader.subscriptions().for_connection(conn).is_empty() {
+                out.outbox().tolerate_silence(conn, false);
+            }
+        } else if self.keeps_claims_while_silent(out.out(), party) {
+            let recheck_at = out.out().now().after(SIBLING_CHECK_INTERVAL);
+            out.outbox().arm(conn, recheck_at);
+        } else {
+            self.on_client_disconnected(out.out(), conn);
+            // A withdrawal must not overtake the event that made the claim.
+            self.flush_websocket_events(out);
+            self.parties.suspend_claims(conn, &mut self.sent);
+            self.send_outgoing(out);
+        }
+    }
+
+    fn keeps_claims_while_silent(&self, out: &dyn Outbox, party: &WebSocketClient) -> bool {
+        let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) else { return false };
+        let now_ms = unix_millis(out.time_of_day());
+        party.contested_until.is_due(out.now()) && self.shared.counts.siblings.has_sibling(client, party.serial, now_ms)
+    }
+
+    /// Gives a client its suspended claims back, exactly as they were.
+    #[cold]
+    pub(super) fn resume_claims(&mut self, conn: ConnId) {
+        let Some(party) = self.parties.resume_claims(conn) else { return };
+        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) {
+            self.shared.counts.lapsed_claims.record_reactivation(client, (self.core, conn));
+        }
+        let sessions = party.claims.iter_from(0).map(|(_, session)| Arc::from(session));
+        let (restored, regular) = sessions.partition(|session: &Arc<str>| party.claims.is_restored(session));
+        self.announce_claims(conn, restored, true);
+        self.announce_claims(conn, regular, false);
+    }
+}

@@ -1,0 +1,34 @@
+//! Inter-core queries and replies of the admin API.
+
+use std::sync::Arc;
+
+use super::lists::{ListPart, ListRequest};
+pub use crate::sessions::compat::admin_queries::*;
+use crate::store::DeadLetterRow;
+
+/// An admin query that is sent to every core.
+#[derive(Debug, Clone)]
+pub enum AdminQuery {
+    /// List the core's records.
+    List(Arc<ListRequest>),
+    /// Deliver a dead letter again.
+    Redrive {
+        /// The dead letter.
+        letter: Arc<DeadLetterRow>,
+        /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
+        is_afresh: bool,
+    },
+    /// Delete the subscription with this id, if it belongs to this tenant or none is given.
+    Unsubscribe(Arc<str>, Option<Arc<str>>),
+}
+
+/// One core's reply to an [`AdminQuery`].
+#[derive(Debug)]
+pub enum AdminPart {
+    /// The core's records.
+    List(ListPart),
+    /// How many subscriptions received the event, or `None` if it cannot be stored.
+    Redriven(Option<usize>),
+    /// Whether this core had the subscription, or `None` if the deletion cannot be stored.
+    Unsubscribed(Option<bool>),
+}

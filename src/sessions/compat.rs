@@ -1,0 +1,481 @@
+//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+
+#![allow(missing_docs, reason = "each method is documented under its current name")]
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::base::segment_pool::SegmentPool;
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Response, Work};
+use crate::limits::Limits;
+use crate::protocol::body::BodyKind;
+use crate::protocol::moment::Moment;
+use crate::protocol::owners::CoreMask;
+use crate::sessions::admin::Admin;
+use crate::sessions::admin::lists::{ListPart, ListRequest};
+use crate::sessions::delivery_mode::DeliveryMode;
+use crate::sessions::event::{DeliveryStamp, EventReader, SessionEvent};
+use crate::sessions::mail::{LogPage, Outbound, PostPart, PostRef, SessionMail, SessionName, SessionRef};
+use crate::sessions::owner::SessionOwner;
+use crate::sessions::owner::ledger::{Ledger, LedgerEntry};
+use crate::sessions::owner::lifecycle::SessionEnding;
+use crate::sessions::owner::matching::{Subscribers, SubscriptionRef};
+use crate::sessions::owner::session_table::SessionTable;
+use crate::sessions::owner::session_table::attached_streams::{AttachedStreams, LiveText};
+use crate::sessions::owner::session_table::session::{OpenSession, SessionSubscription};
+use crate::sessions::owner::session_table::session_log::SessionLog;
+use crate::sessions::owner::state::OwnerState;
+use crate::sessions::pending::{Deliveries, Nack, Pending, PendingKey};
+use crate::sessions::post_intake::PostIntake;
+use crate::sessions::relay_events::{Announcer, QueuedRelayEvent};
+use crate::sessions::streams::Streams;
+use crate::store::{DeliveryQuery, Edit, QueryResult};
+use crate::wire::http1::StreamFraming;
+
+pub mod root {
+    pub use crate::sessions::delivery_mode as mode;
+    pub use crate::sessions::post_intake as intake;
+    pub use crate::sessions::relay_events as announce;
+}
+
+pub mod admin {
+    pub use crate::sessions::admin::PartialResponse as Gathered;
+    pub use crate::sessions::admin::queries as questions;
+}
+
+pub mod admin_claims {
+    pub use crate::sessions::admin::claims::DeadLetterClaim as LetterClaim;
+    pub use crate::sessions::admin::claims::DeadLetterClaims as LetterClaims;
+}
+
+pub mod admin_lists {
+    pub use crate::sessions::admin::lists::ListRequest as ListAsk;
+    pub use crate::sessions::admin::lists::dead_letter_page as dead_letters;
+}
+
+pub mod admin_queries {
+    pub use crate::sessions::admin::queries::AdminQuery as AdminAsk;
+}
+
+pub mod error {
+    pub use crate::sessions::error::SessionProtocolError as SessionFault;
+    pub use crate::sessions::error::error_response as refusal;
+    pub use crate::sessions::error::rejection_response as refused;
+}
+
+pub mod event {
+    pub use crate::sessions::event::LineError as LineFault;
+}
+
+pub mod mail {
+    pub use crate::sessions::mail::AttachReply as Attached;
+    pub use crate::sessions::mail::AttachRequest as Attach;
+    pub use crate::sessions::mail::LogPosition as LogPlace;
+    pub use crate::sessions::mail::PostRejection as PostRefusal;
+}
+
+pub mod owner {
+    pub use crate::sessions::owner::lifecycle as lives;
+    pub use crate::sessions::owner::session_table as book;
+    pub use crate::sessions::owner::state as desk;
+}
+
+pub mod owner_ledger_rows {
+    pub use crate::sessions::owner::ledger::rows::delete_pending_edits as settled;
+    pub use crate::sessions::owner::ledger::rows::reserve_sequences as reserve;
+}
+
+pub mod owner_lifecycle {
+    pub use crate::sessions::owner::lifecycle::final_event_if_timed_out as last_if_left;
+    pub use crate::sessions::owner::lifecycle::is_removable as is_done_with;
+}
+
+pub mod owner_matching {
+    pub use crate::sessions::owner::matching::MatchedSubscription as Matched;
+}
+
+pub mod owner_routing {
+    pub use crate::sessions::owner::routing::copy_cost as cost_of;
+    pub use crate::sessions::owner::routing::event_expired_error as expired;
+    pub use crate::sessions::owner::routing::queue_relay_event as tell;
+    pub use crate::sessions::owner::routing::route_relay_events as spread_told;
+}
+
+pub mod owner_session_table {
+    pub use crate::sessions::owner::session_table::SessionLookup as SessionStanding;
+    pub use crate::sessions::owner::session_table::SessionTable as SessionBook;
+    pub use crate::sessions::owner::session_table::attached_streams as viewers;
+    pub use crate::sessions::owner::session_table::sse_message as message;
+}
+
+pub mod owner_session_table_attached_streams {
+    pub use crate::sessions::owner::session_table::attached_streams::AttachedStreams as Viewers;
+    pub use crate::sessions::owner::session_table::attached_streams::LiveText as Fresh;
+}
+
+pub mod owner_session_table_session {
+    pub use crate::sessions::owner::session_table::session::FetchedEvents as Fetched;
+}
+
+pub mod owner_session_table_session_log {
+    pub use crate::sessions::owner::session_table::session_log::LogEntryMetadata as LogNote;
+}
+
+pub mod owner_state {
+    pub use crate::sessions::owner::state::OwnerState as Desk;
+}
+
+pub mod pending {
+    pub use crate::sessions::pending::DeadLetterReason as GivenUp;
+}
+
+pub mod pending_retry {
+    pub use crate::sessions::pending::retry::InvalidRetryPolicy as NoPolicy;
+}
+
+pub mod relay_events {
+    pub use crate::sessions::relay_events::QueuedRelayEvent as Told;
+    pub use crate::sessions::relay_events::event_rejected_payload as refused;
+    pub use crate::sessions::relay_events::redelivered_payload as redelivered;
+    pub use crate::sessions::relay_events::replayed_payload as replayed;
+    pub use crate::sessions::relay_events::subscription_created_payload as created;
+    pub use crate::sessions::relay_events::subscription_rejected_payload as rejected;
+}
+
+pub mod streams {
+    pub use crate::sessions::streams::disconnect_slow_stream as cut;
+}
+
+impl ListRequest {
+    #[must_use]
+    pub fn is_of(&self, tenant: Option<&str>) -> bool {
+        self.includes_tenant(tenant)
+    }
+}
+
+impl ListPart {
+    #[must_use]
+    pub fn of(total: u64) -> Self {
+        Self::with_total(total)
+    }
+}
+
+impl Admin {
+    pub fn on_found(&mut self, token: u64, found: Option<QueryResult>) -> Option<(ConnId, Response)> {
+        self.on_query_result(token, found)
+    }
+
+    pub fn go_on(&mut self, sent: &mut Outbound) {
+        self.start_next_query(sent);
+    }
+
+    pub fn settled(&mut self) -> impl Iterator<Item = Edit> + '_ {
+        self.take_deletions()
+    }
+
+    pub fn forget(&mut self, conn: ConnId) {
+        self.cancel_query(conn);
+    }
+}
+
+impl Announcer {
+    pub fn say(&mut self, session: SessionRef, event: Arc<SessionEvent>, is_logged: bool) {
+        self.enqueue(session, event, is_logged);
+    }
+
+    pub fn next_told(&mut self) -> Option<QueuedRelayEvent> {
+        self.dequeue()
+    }
+
+    pub fn read_again(&mut self, json: &[u8]) -> Option<SessionEvent> {
+        self.parse_trusted(json)
+    }
+}
+
+impl EventReader {
+    pub fn read_again(&mut self, json: &[u8]) -> Option<SessionEvent> {
+        self.parse_trusted(json)
+    }
+}
+
+impl PostIntake {
+    pub fn ask(&mut self, conn: ConnId, session: SessionName) {
+        self.register_request(conn, session);
+    }
+
+    pub fn forget(&mut self, conn: ConnId) {
+        self.cancel_request(conn);
+    }
+
+    pub fn begin(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>) {
+        self.queue_body(conn, kind, body);
+    }
+
+    pub fn read(&mut self, reader: &mut EventReader, events_max: usize) -> Vec<(ConnId, Response)> {
+        self.parse_bodies(reader, events_max)
+    }
+
+    pub fn hand_over(&mut self, room: &dyn Fn(&SessionName) -> Admits, offer: &mut dyn FnMut(PostPart)) -> bool {
+        self.send_ready_parts(room, offer)
+    }
+}
+
+impl DeliveryMode {
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        self.wire_name()
+    }
+
+    #[must_use]
+    pub fn of(word: &str) -> Option<Self> {
+        Self::from_wire_name(word)
+    }
+}
+
+impl SessionTable {
+    pub fn enter(&mut self, session: OpenSession) -> SessionRef {
+        self.insert(session)
+    }
+
+    pub fn review(&mut self, at: SessionRef) {
+        self.refresh_session(at);
+    }
+
+    pub fn make_room_for(&mut self, bytes: usize) -> bool {
+        self.evict_until_free(bytes)
+    }
+
+    #[must_use]
+    pub fn due(&self, now: Now) -> Option<SessionRef> {
+        self.due_session(now)
+    }
+
+    pub fn show(&mut self, to: SessionRef, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) -> usize {
+        self.queue_live_event(to, event, has_id, stamp)
+    }
+
+    #[must_use]
+    pub const fn fresh_bytes(&self) -> usize {
+        self.unflushed_bytes()
+    }
+
+    pub fn with_id(&self, session: SessionRef, id: &str) -> impl Iterator<Item = u64> {
+        self.sequences_for_event_id(session, id)
+    }
+}
+
+impl SessionSubscription {
+    #[must_use]
+    pub const fn bytes_of(posted: &str, source: &str) -> usize {
+        Self::bytes_for_request(posted, source)
+    }
+}
+
+impl OpenSession {
+    #[must_use]
+    pub fn grace_ends(&self, limits: &Limits) -> Option<Deadline> {
+        self.grace_deadline(limits)
+    }
+
+    #[must_use]
+    pub fn idle_ends(&self, limits: &Limits) -> Option<Deadline> {
+        self.idle_deadline(limits)
+    }
+
+    #[must_use]
+    pub fn kept_bytes(&self) -> usize {
+        self.retained_bytes()
+    }
+
+    #[must_use]
+    pub fn sequence_of(&self, cursor: &str) -> Option<u64> {
+        self.parse_cursor(cursor)
+    }
+}
+
+impl SessionLog {
+    #[must_use]
+    pub fn held(&self) -> usize {
+        self.event_count()
+    }
+
+    pub fn pass_over(&mut self, pool: &mut SegmentPool) {
+        self.skip_sequence(pool);
+    }
+}
+
+impl AttachedStreams {
+    pub fn leave(&mut self, core: CoreId, conn: ConnId) -> bool {
+        self.detach(core, conn)
+    }
+
+    pub fn pace(&mut self) -> CoreMask {
+        self.request_write_confirmation()
+    }
+
+    pub fn take_fresh(&mut self) -> Option<LiveText> {
+        self.take_live_text()
+    }
+}
+
+impl Ledger {
+    #[must_use]
+    pub fn admits(&self) -> bool {
+        self.can_accept_edits()
+    }
+
+    pub fn post(&mut self, edit: Edit, entry: Option<LedgerEntry>) {
+        self.add_edit(edit, entry);
+    }
+
+    pub fn keep(&mut self, edit: Edit) {
+        self.add_retried_edit(edit);
+    }
+
+    #[must_use]
+    pub fn posted(&self) -> usize {
+        self.edit_count()
+    }
+
+    pub fn wait(&mut self, entry: LedgerEntry) {
+        self.add_waiting_entry(entry);
+    }
+
+    pub fn settling(&mut self, session: SessionRef, event_id: &str) -> Vec<PendingKey> {
+        self.deliveries_with_unstored_ack(session, event_id)
+    }
+
+    #[must_use]
+    pub fn is_settling(&self, session: SessionRef, subscription: u32) -> bool {
+        self.has_unstored_ack(session, subscription)
+    }
+
+    pub fn forget(&mut self, session: SessionRef, forgotten: PendingKey) {
+        self.cancel_ack_rollback(session, forgotten);
+    }
+
+    pub fn settle(&mut self, ticket: u64) -> Vec<LedgerEntry> {
+        self.take_finished_entries(ticket)
+    }
+
+    pub fn ask(&mut self, question: DeliveryQuery, about: (SessionRef, Range<u64>)) {
+        self.query_store(question, about);
+    }
+
+    pub fn answered(&mut self, token: u64) -> Option<(SessionRef, Range<u64>)> {
+        self.take_query_context(token)
+    }
+}
+
+impl SessionEnding {
+    pub fn answer_to(&mut self, post: PostRef, index: u32, event: Arc<SessionEvent>) {
+        self.set_waiting_post(post, index, event);
+    }
+
+    pub fn go_on(&mut self, desk: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
+        self.advance(desk, at, left)
+    }
+
+    #[must_use]
+    pub fn asked(&mut self) -> Option<LedgerEntry> {
+        self.take_ledger_entry()
+    }
+
+    #[must_use]
+    pub fn last(&mut self) -> Option<(SessionRef, Arc<SessionEvent>)> {
+        self.take_final_event()
+    }
+}
+
+impl Subscribers {
+    pub fn enter(&mut self, book: &SessionTable, of: SubscriptionRef) {
+        self.insert(book, of);
+    }
+
+    pub fn leave(&mut self, book: &SessionTable, of: SubscriptionRef) {
+        self.remove(book, of);
+    }
+}
+
+impl SessionOwner {
+    pub fn desk(&mut self) -> &mut OwnerState {
+        self.state_mut()
+    }
+
+    pub fn take(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: SessionMail) -> Option<SessionMail> {
+        self.handle_mail(at, sent, from, mail)
+    }
+
+    #[must_use]
+    pub const fn spent(&self) -> usize {
+        self.last_message_cost()
+    }
+
+    pub fn on_heard(&mut self) {
+        self.on_relay_event_handled();
+    }
+}
+
+impl Pending {
+    #[must_use]
+    pub fn resumed(self, attempts: u32, last_attempt_ms: u64, now: Now) -> Self {
+        self.with_restored_attempts(attempts, last_attempt_ms, now)
+    }
+
+    #[must_use]
+    pub fn given_up(self, why: Nack, now: Now) -> Self {
+        self.with_failure(why, now)
+    }
+}
+
+impl Deliveries {
+    #[must_use]
+    pub fn first_of(&self, subscription: u32) -> Option<PendingKey> {
+        self.first_pending_key(subscription)
+    }
+
+    #[must_use]
+    pub fn has_enough_of(&self, event_id: &str) -> bool {
+        self.is_event_id_at_limit(event_id)
+    }
+}
+
+impl Streams {
+    pub fn ask(&mut self, conn: ConnId, framing: StreamFraming) {
+        self.register_pending(conn, framing);
+    }
+
+    pub fn refuse(&mut self, conn: ConnId) -> bool {
+        self.remove_rejected(conn)
+    }
+
+    pub fn read(&mut self, out: &mut dyn Outbox, conn: ConnId, page: LogPage) {
+        self.write_page(out, conn, page);
+    }
+
+    pub fn pace(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, session: SessionRef) {
+        self.confirm_when_drained(out, sent, owner, session);
+    }
+
+    pub fn hear(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, text: &[u8]) -> usize {
+        self.frame_live_text(out, owner, session, text)
+    }
+
+    pub fn settle_all(&mut self, out: &mut dyn Outbox) {
+        self.flush_all_live_text(out);
+    }
+
+    pub fn leave(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {
+        self.remove(out, sent, conn);
+    }
+
+    #[must_use]
+    pub fn is_asking(&self) -> bool {
+        self.has_pending_attach()
+    }
+
+    pub fn say_goodbye(&mut self, out: &mut dyn Outbox) -> Work {
+        self.close_for_shutdown(out)
+    }
+}

@@ -1,0 +1,356 @@
+//! Builds the pages that a stream reads until it is live (protocol §2, §5).
+//!
+//! A stream first gets the pending deliveries before its position, then the log from there. Each page starts with the
+//! retries that became due meanwhile. An event sent out of log order has no id, so that the client's position never
+//! moves back.
+//!
+//! Invariants: live text is flushed before a page is built, so the last page ends where live text starts. A page that
+//! waits for the database blocks no other session.
+
+use std::sync::Arc;
+
+use crate::engine::service::{ConnId, CoreId};
+use crate::store::Edit;
+use crate::wire::http1::StreamFraming;
+use crate::wire::sse::{self, EventId};
+
+use super::attempts::dispatch;
+use super::history::{self, IdLookup, LogRead, LoggedEvent};
+use super::session_table::session::{OpenSession, SessionStage, start_lease};
+use super::session_table::sse_message::{BESIDE_THE_LOG, write_attempt};
+use super::state::OwnerState;
+use crate::protocol::moment::{Moment, unix_millis};
+use crate::sessions::delivery_mode::DeliveryMode;
+use crate::sessions::event::{AttemptStamp, DeliveryStamp, EventMember, SessionEvent};
+use crate::sessions::mail::{LogPage, LogPosition, SessionRef};
+use crate::sessions::pending::PendingKey;
+use crate::sessions::relay_events;
+
+/// Events examined for one page. Skipped events add no bytes, so the page size alone does not limit the work.
+const EVENTS_PER_PAGE: usize = 1024;
+
+/// The state for building one stream's next page.
+#[derive(Debug)]
+pub struct LogReader {
+    session: SessionRef,
+    core: CoreId,
+    conn: ConnId,
+    place: LogPosition,
+    /// The `Last-Event-ID` whose position has yet to be found.
+    resume_id: Option<Box<[u8]>>,
+    /// The page so far.
+    text: Vec<u8>,
+}
+
+enum PageProgress {
+    /// An event was written or skipped.
+    On,
+    /// The next event is being read from the database.
+    Loading,
+    /// The stream has caught up.
+    Over,
+}
+
+impl LogReader {
+    /// Creates the reader for a stream that has just attached.
+    #[must_use]
+    pub fn for_new_stream(
+        desk: &mut OwnerState,
+        at: Moment,
+        session: SessionRef,
+        (core, conn): (CoreId, ConnId),
+        last_event_id: Option<Box<[u8]>>,
+    ) -> Self {
+        let place = LogPosition::beginning(0);
+        let mut reader = Self { session, core, conn, place, resume_id: last_event_id, text: Vec::new() };
+        if reader.resume_id.is_none() {
+            reader.choose_start_position(desk, at);
+        }
+        reader
+    }
+
+    /// Creates the reader for a stream that continues at `place`.
+    #[must_use]
+    pub const fn from_position(session: SessionRef, (core, conn): (CoreId, ConnId), place: LogPosition) -> Self {
+        Self { session, core, conn, place, resume_id: None, text: Vec::new() }
+    }
+
+    #[must_use]
+    pub const fn conn(&self) -> (CoreId, ConnId) {
+        (self.core, self.conn)
+    }
+
+    #[must_use]
+    pub const fn session(&self) -> SessionRef {
+        self.session
+    }
+
+    /// Builds the next page. Returns `None` during a database read, after which it must be called again.
+    pub fn make_page(&mut self, desk: &mut OwnerState, at: Moment) -> Option<LogPage> {
+        if matches!(self.write_missed_retries(desk, at), PageProgress::Loading) {
+            return None;
+        }
+        let mut examined = 0;
+        let next = loop {
+            examined += 1;
+            desk.spent += 1;
+            if self.text.len() >= desk.shared.limits.page_bytes() || examined > EVENTS_PER_PAGE {
+                break Some(self.place);
+            }
+            match self.write_next(desk, at) {
+                PageProgress::On => {}
+                PageProgress::Over => break None,
+                PageProgress::Loading => return None,
+            }
+        };
+        Some(LogPage { text: std::mem::take(&mut self.text), next })
+    }
+
+    /// Positions a stream that has no `Last-Event-ID`. A session's first stream starts at the oldest event, others at
+    /// the end.
+    fn choose_start_position(&mut self, desk: &mut OwnerState, at: Moment) {
+        let Some(open) = desk.book.get(self.session) else { return };
+        let (first, next) = (open.oldest(), open.readable_end());
+        if open.stage == SessionStage::Opened {
+            let is_trimmed = first > open.begins;
+            self.place = LogPosition::beginning(first);
+            if is_trimmed {
+                self.write_replay_exhausted(desk, at);
+                self.write_session_ready(desk, at, None);
+            }
+            return;
+        }
+        let newest = match (next > first).then(|| history::read_event(desk, at, self.session, next - 1)) {
+            Some(LogRead::Available(newest)) => Some(newest),
+            Some(LogRead::Loading | LogRead::Missing) | None => None,
+        };
+        if let Some(newest) = &newest {
+            // An id without data sets a browser's resume position but fires no event.
+            let id = EventId { text: newest.event.id(), numbers: &[] };
+            sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
+        }
+        self.place = LogPosition::beginning(next);
+        self.write_session_ready(desk, at, newest.as_ref().map(|newest| newest.event.id()));
+    }
+
+    /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
+    fn write_replay_exhausted(&mut self, desk: &mut OwnerState, at: Moment) {
+        let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
+        let oldest = match history::read_event(desk, at, self.session, first) {
+            LogRead::Available(oldest) => format!("replay-exhausted {}", oldest.event.id()),
+            LogRead::Loading | LogRead::Missing => "replay-exhausted".to_owned(),
+        };
+        sse::encode_comment(&mut self.text, StreamFraming::UntilClose, oldest.as_bytes());
+    }
+
+    /// Writes a copy of `session.ready` for this stream only. It carries the stream's position, because some clients
+    /// ignore an id without data. Without a `newest` event, its own id gives the position.
+    fn write_session_ready(&mut self, desk: &mut OwnerState, at: Moment, newest: Option<&str>) {
+        let Some(open) = desk.book.get(self.session) else { return };
+        let (name, heartbeat) = (Arc::clone(&open.name), open.heartbeat);
+        let payload = relay_events::versioned_capabilities_payload(
+            open.version,
+            &name,
+            heartbeat,
+            desk.shared.limits.body_bytes_max,
+        );
+        let cursor = open.cursor(self.place.log_from.saturating_sub(1));
+        let ready = desk.announcer.unlogged_event("session.ready", &name, &cursor, &payload, at.time);
+        write_attempt(&mut self.text, &ready, newest.or(Some(ready.id())), &BESIDE_THE_LOG, None, open.version);
+    }
+
+    /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains a cursor, so it
+    /// needs no search.
+    fn find_last_event_id(&self, desk: &mut OwnerState, at: Moment, id: &str) -> IdLookup {
+        let sequence =
+            relay_events::cursor_from_event_id(id).and_then(|cursor| desk.book.get(self.session)?.parse_cursor(cursor));
+        match sequence.map(|sequence| history::is_sequence_skipped(desk, at, self.session, sequence)) {
+            Some(None) => return IdLookup::Loading,
+            Some(Some(true)) => return IdLookup::NotFound,
+            Some(Some(false)) | None => {}
+        }
+        if let Some(open) = desk.book.get_mut(self.session)
+            && let Some(sequence) = sequence
+            && let Some(viewer) = open.viewers.get_mut(self.conn())
+        {
+            viewer.skips_settled_below = open.log.next();
+            return IdLookup::At(sequence);
+        }
+        history::find_event_by_id(desk, at, self.session, id)
+    }
+
+    /// Writes the retries that became due for events which this stream has passed, until the page is full.
+    fn write_missed_retries(&mut self, desk: &mut OwnerState, at: Moment) -> PageProgress {
+        let Some(open) = desk.book.get_mut(self.session) else { return PageProgress::Over };
+        let mut missed = std::mem::take(&mut open.missed);
+        missed.sort_by_key(|key| std::cmp::Reverse(*key));
+        let mut progress = PageProgress::On;
+        while self.text.len() < desk.shared.limits.page_bytes()
+            && let Some(&key) = missed.last().filter(|key| key.sequence < self.place.pending_from)
+        {
+            let pending = desk.book.get(self.session).and_then(|open| open.deliveries.get(key));
+            if pending.is_some_and(|pending| pending.next_retry_at().is_none()) {
+                progress = self.write_pending_event(desk, at, key.sequence);
+                if matches!(progress, PageProgress::Loading) {
+                    break;
+                }
+            }
+            missed.pop();
+        }
+        if let Some(open) = desk.book.get_mut(self.session) {
+            open.missed = missed;
+        }
+        progress
+    }
+
+    /// Returns whether the stream must receive a logged event for which no attempt was begun or repeated.
+    fn should_send_event(&self, desk: &mut OwnerState, sequence: u64, logged: &LoggedEvent) -> bool {
+        let Some(open) = desk.book.get_mut(self.session).filter(|_| !logged.is_expired) else { return false };
+        let event = &logged.event;
+        if logged.mode.is_tracked() {
+            let skips = open.viewers.get_mut(self.conn()).is_some_and(|viewer| sequence < viewer.skips_settled_below);
+            return !skips && !dispatch::is_queued(open, event);
+        }
+        // The notice of an earlier timeout would make a client give up the session that it has just reopened.
+        let is_timeout = matches!(event.kind(), "session.closed" | "session.error")
+            && event.source() == relay_events::SOURCE
+            && event.member(EventMember::SessionId) == Some(&*open.name);
+        !is_timeout || (open.has_ended() && sequence + 1 == open.log.next())
+    }
+
+    fn write_next(&mut self, desk: &mut OwnerState, at: Moment) -> PageProgress {
+        if let Some(id) = &self.resume_id {
+            let seen = self.find_last_event_id(desk, at, std::str::from_utf8(id).unwrap_or_default());
+            if seen == IdLookup::Loading {
+                return PageProgress::Loading;
+            }
+            self.resume_id = None;
+            self.place = LogPosition::beginning(match seen {
+                IdLookup::At(sequence) => sequence + 1,
+                IdLookup::NotFound | IdLookup::Loading => desk.book.get(self.session).map_or(0, OpenSession::oldest),
+            });
+            if seen == IdLookup::NotFound {
+                self.write_replay_exhausted(desk, at);
+            }
+        }
+        let Some(open) = desk.book.get(self.session) else { return PageProgress::Over };
+        // A stream that skips evicted events must not skip held ones, which it gets when it is live.
+        let end = open.readable_end();
+        self.place =
+            LogPosition { pending_from: self.place.pending_from.min(end), log_from: self.place.log_from.min(end) };
+        let LogPosition { pending_from, log_from } = self.place;
+        if pending_from < log_from {
+            let first = open.deliveries.next_broadcast_sequence(pending_from);
+            let Some(first) = first.filter(|first| *first < log_from) else {
+                self.place.pending_from = log_from;
+                return PageProgress::On;
+            };
+            return self.write_pending_event(desk, at, first);
+        }
+        if log_from < end {
+            return self.write_logged_event(desk, at, log_from);
+        }
+        PageProgress::Over
+    }
+
+    /// Writes a pending event that precedes the stream's position in the log.
+    fn write_pending_event(&mut self, desk: &mut OwnerState, at: Moment, sequence: u64) -> PageProgress {
+        let LoggedEvent { event, mode, .. } = match history::read_event(desk, at, self.session, sequence) {
+            LogRead::Available(logged) => *logged,
+            LogRead::Loading => return PageProgress::Loading,
+            LogRead::Missing => {
+                history::drop_deliveries(desk, self.session, sequence);
+                return PageProgress::On;
+            }
+        };
+        if let Some(attempt) = self.write_attempts(desk, at, sequence, &event)
+            && let Some(open) = desk.book.get(self.session)
+        {
+            let cursor = open.cursor(sequence);
+            // A replay may track an event that was first logged as best effort.
+            let stamp = DeliveryStamp { mode: mode.max(DeliveryMode::AtLeastOnce), place: Some((sequence, &cursor)) };
+            write_attempt(&mut self.text, &event, None, &stamp, Some(attempt), open.version);
+        }
+        self.place.pending_from = self.place.pending_from.max(sequence + 1);
+        PageProgress::On
+    }
+
+    /// Writes the next event of the log.
+    fn write_logged_event(&mut self, desk: &mut OwnerState, at: Moment, sequence: u64) -> PageProgress {
+        let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
+        if sequence < first {
+            // Trimmed while the stream was reading.
+            self.write_replay_exhausted(desk, at);
+            self.place.log_from = first;
+            return PageProgress::On;
+        }
+        match history::read_event(desk, at, self.session, sequence) {
+            LogRead::Loading => return PageProgress::Loading,
+            LogRead::Available(logged) => {
+                // A redriven event has an attempt even if it has expired.
+                let attempt = self.write_attempts(desk, at, sequence, &logged.event);
+                if (attempt.is_some() || self.should_send_event(desk, sequence, &logged))
+                    && let Some(open) = desk.book.get(self.session)
+                {
+                    let cursor = open.cursor(sequence);
+                    let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
+                    write_attempt(
+                        &mut self.text,
+                        &logged.event,
+                        Some(logged.event.id()),
+                        &stamp,
+                        attempt,
+                        open.version,
+                    );
+                }
+            }
+            LogRead::Missing => {}
+        }
+        let next = history::next_sequence(desk, self.session, sequence);
+        self.place = LogPosition { pending_from: next, log_from: next };
+        PageProgress::On
+    }
+
+    /// Begins or repeats the attempts of an event that is about to be written, and writes `event.redelivered` for each
+    /// that was sent before. Returns the highest of these attempts.
+    fn write_attempts(
+        &mut self,
+        desk: &mut OwnerState,
+        at: Moment,
+        sequence: u64,
+        event: &SessionEvent,
+    ) -> Option<AttemptStamp> {
+        let session = desk.book.get_mut(self.session)?;
+        let before = PendingKey { sequence, subscription: 0 };
+        let mut highest = None;
+        for key in session.deliveries.page(before, sequence, session.subscriptions.len() + 1) {
+            if !session.deliveries.queues().is_for_every_stream(key) {
+                continue;
+            }
+            let before = session.deliveries.get(key).map_or(0, |pending| pending.attempts());
+            let at_ms = unix_millis(at.time);
+            let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, event, at) else { continue };
+            highest = highest.max(Some(lease));
+            session.last_traffic = at.now;
+            desk.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
+            let delivery = session.deliveries.get(key).zip(session.subscriptions.get(&key.subscription));
+            let Some((pending, subscription)) = delivery else { continue };
+            if attempt.again {
+                let payload = relay_events::redelivered_payload(pending.event_id(), &subscription.id, attempt.number);
+                let cursor = session.cursor(self.place.log_from.saturating_sub(1));
+                let notice =
+                    desk.announcer.unlogged_event("event.redelivered", &session.name, &cursor, &payload, at.time);
+                write_attempt(&mut self.text, &notice, None, &BESIDE_THE_LOG, None, session.version);
+            }
+            desk.ledger.add_retried_edit(Edit::Attempt {
+                session: session.incarnation,
+                sequence,
+                subscription: key.subscription,
+                attempts: attempt.number,
+                at_ms,
+            });
+        }
+        desk.book.refresh_session(self.session);
+        highest
+    }
+}

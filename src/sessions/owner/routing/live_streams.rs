@@ -1,0 +1,95 @@
+//! Sends logged events to a session's live streams, at once or after their commit (`session_table/held_events.rs`).
+
+use super::{cost, expires_at};
+use crate::protocol::moment::{Moment, unix_millis};
+use crate::sessions::event::{DeliveryStamp, SessionEvent};
+use crate::sessions::mail::SessionRef;
+use crate::sessions::owner::session_table::held_events::LoggedDelivery;
+use crate::sessions::owner::session_table::session::{OpenSession, start_lease};
+use crate::sessions::owner::state::OwnerState;
+use crate::sessions::pending::PendingKey;
+use crate::sessions::pending::lease::AckTarget;
+use crate::store::Edit;
+
+/// Sends an event to the live streams, if there are any, and begins its first attempts.
+pub(super) fn send(desk: &mut OwnerState, at: Moment, to: SessionRef, event: &SessionEvent, delivery: &LoggedDelivery) {
+    let Some(session) = desk.book.get_mut(to).filter(|session| session.viewers.has_live()) else { return };
+    let LoggedDelivery { sequence, mode, .. } = *delivery;
+    let (mut highest, mut is_queued) = (delivery.attempt, mode.is_tracked());
+    for &subscription in &delivery.subscriptions {
+        if session.deliveries.queues().options(subscription).is_some() {
+            continue;
+        }
+        is_queued = false;
+        if delivery.attempt.is_some() {
+            break;
+        }
+        let key = PendingKey { sequence, subscription };
+        let Some((attempt, stamp)) = start_lease(&mut session.deliveries, key, event, at) else { continue };
+        highest = highest.max(Some(stamp));
+        if !delivery.is_attempt_stored {
+            let (session, attempts, at_ms) = (session.incarnation, attempt.number, unix_millis(at.time));
+            desk.ledger.add_retried_edit(Edit::Attempt { session, sequence, subscription, attempts, at_ms });
+        }
+    }
+    // The subscriptions may have become work queues while the event was held.
+    if !is_queued {
+        session.last_shown = sequence;
+        let cursor = session.cursor(sequence);
+        desk.book.queue_live_attempt(
+            to,
+            event,
+            true,
+            &DeliveryStamp { mode, place: Some((sequence, &cursor)) },
+            highest,
+        );
+    }
+}
+
+/// Begins the first attempts of a held event that an ack or nack names, if live streams will get the event. This lets
+/// one POST carry an event and its answer. Returns whether there was such an event.
+pub(crate) fn begin_attempts_before_ack(session: &mut OpenSession, target: AckTarget<'_>, at: Moment) -> bool {
+    let held =
+        session.deliveries.oldest_sequence_if_none_sent(target).and_then(|sequence| session.held.get_mut(sequence));
+    let Some((delivery, event)) = held.filter(|(delivery, _)| delivery.is_attempt_stored) else { return false };
+    for &subscription in &delivery.subscriptions {
+        if session.deliveries.queues().options(subscription).is_none() {
+            let key = PendingKey { sequence: delivery.sequence, subscription };
+            let lease = start_lease(&mut session.deliveries, key, event, at);
+            delivery.attempt = delivery.attempt.max(lease.map(|(_, stamp)| stamp));
+        }
+    }
+    true
+}
+
+/// Sends the held events that no longer wait for a commit.
+pub(crate) fn release_held_events(desk: &mut OwnerState, at: Moment, of: SessionRef) {
+    while let Some(session) = desk.book.get(of)
+        && let Some((sequence, copy)) = session.held.first()
+        && session.deliveries.is_stored(sequence)
+    {
+        let is_withdrawn = session.held.is_withdrawn(sequence);
+        match copy.map(|event| event.json().len()) {
+            None => desk.book.pause_live_streams(of),
+            Some(bytes) => _ = desk.book.pause_if_behind(of, bytes),
+        }
+        let Some((delivery, event)) = desk.book.take_held_event(of).filter(|_| !is_withdrawn) else { continue };
+        desk.spent += cost(&event);
+        // A redriven event is sent although it has expired.
+        let is_expired = expires_at(&event, at).is_some_and(|deadline| deadline.is_due(at.now));
+        if !is_expired || is_redriven(desk, of, &delivery) {
+            send(desk, at, of, &event, &delivery);
+        }
+    }
+    if let Some(session) = desk.book.get_mut(of) {
+        session.held.trim(session.log.first());
+    }
+    desk.book.refresh_session(of);
+}
+
+/// Returns whether an event that has an expiry time is pending without one.
+fn is_redriven(desk: &OwnerState, of: SessionRef, delivery: &LoggedDelivery) -> bool {
+    let keys =
+        delivery.subscriptions.iter().map(|&subscription| PendingKey { sequence: delivery.sequence, subscription });
+    keys.filter_map(|key| desk.book.get(of)?.deliveries.get(key)).any(|pending| !pending.expires())
+}

@@ -1,0 +1,321 @@
+//! The owner's record of a session's streams, and the text that is queued for the live ones.
+//!
+//! Invariants: `live` counts the live streams. `fresh` is empty if no stream is live.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::{ConnId, CoreId};
+use crate::protocol::owners::CoreMask;
+pub use crate::sessions::compat::owner_session_table_attached_streams::*;
+use crate::sessions::pending::workers::WorkerId;
+
+/// The minimum interval between two `TolerateStalls(true)` instructions to a session's streams.
+const BACKLOG_NOTICE_TIME: Duration = Duration::from_secs(10);
+
+pub(crate) type StreamAddress = (CoreId, ConnId);
+
+#[derive(Debug)]
+pub(crate) struct AttachedStream {
+    is_live: bool,
+    /// Its worker has asked for no more shared deliveries.
+    pub(crate) is_draining: bool,
+    /// The relay is closing it, for a gradual shutdown or at an administrator's request.
+    pub(crate) is_dismissed: bool,
+    /// Its `worker_id` parameter.
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) worker: WorkerId,
+    /// Tracked events below this sequence are sent to it only if they are still pending.
+    pub(crate) skips_settled_below: u64,
+}
+
+/// The streams that are attached to one session.
+#[derive(Debug, Default)]
+pub struct AttachedStreams {
+    streams: HashMap<StreamAddress, AttachedStream>,
+    /// The named workers and their streams. A worker that keeps leases while it is disconnected has none.
+    names: HashMap<Arc<str>, (WorkerId, Option<StreamAddress>)>,
+    /// The number of live streams on each core that has any.
+    live: Vec<(CoreId, usize)>,
+    fresh: Vec<u8>,
+    /// The last size of `fresh`, which is reserved next time to avoid reallocation.
+    expected_bytes: usize,
+    is_paced: bool,
+    /// The counter from which worker ids are made.
+    attached: u32,
+    /// Bytes given to live streams that may still be in their write queues.
+    unconfirmed: usize,
+    /// The cores that have yet to confirm, and how many of the unconfirmed bytes their answer covers.
+    probe: Option<(CoreMask, usize)>,
+    has_backlog: bool,
+    next_backlog_notice: Option<Deadline>,
+}
+
+/// Text that is ready for a session's live streams.
+#[derive(Debug)]
+pub struct LiveText {
+    /// Whole messages.
+    pub text: Vec<u8>,
+    /// The cores that have live streams.
+    pub cores: CoreMask,
+    /// Whether the cores must confirm when their streams have written the text.
+    pub is_paced: bool,
+}
+
+impl AttachedStreams {
+    /// Attaches a stream, which is not live yet.
+    pub fn attach(&mut self, core: CoreId, conn: ConnId) {
+        self.attach_worker((core, conn), None);
+    }
+
+    /// Attaches a stream that may have a name. If a worker of that name is known, the stream takes over its id. Returns
+    /// the id and the worker's previous stream, which is no longer attached.
+    pub(crate) fn attach_worker(
+        &mut self,
+        stream: StreamAddress,
+        name: Option<Arc<str>>,
+    ) -> (WorkerId, Option<StreamAddress>) {
+        let known = name.as_ref().and_then(|name| self.names.get(name)).copied();
+        if let Some((_, Some((core, conn)))) = known {
+            self.detach(core, conn);
+        }
+        let worker = known.map_or_else(|| self.allocate_worker_id(), |(worker, _)| worker);
+        self.names.extend(name.clone().map(|name| (name, (worker, Some(stream)))));
+        let viewer = AttachedStream {
+            is_live: false,
+            is_draining: false,
+            is_dismissed: false,
+            name,
+            worker,
+            skips_settled_below: 0,
+        };
+        self.streams.insert(stream, viewer);
+        (worker, known.and_then(|(_, replaced)| replaced))
+    }
+
+    fn allocate_worker_id(&mut self) -> WorkerId {
+        self.attached = self.attached.wrapping_add(1);
+        WorkerId::MIN.saturating_add(self.attached)
+    }
+
+    /// Returns the id that the worker of this name gets when it reconnects after a restart.
+    pub(crate) fn reserve_worker_id(&mut self, name: &str) -> WorkerId {
+        let worker = self.allocate_worker_id();
+        self.names.entry(name.into()).or_insert((worker, None)).0
+    }
+
+    /// Removes a stream, but keeps its worker's id for the next stream of the same name.
+    pub(crate) fn detach_keeping_worker_id(&mut self, stream: StreamAddress) {
+        let named = self.streams.get(&stream).and_then(|viewer| Some((viewer.name.clone()?, (viewer.worker, None))));
+        self.detach(stream.0, stream.1);
+        self.names.extend(named);
+    }
+
+    /// Forgets the name of a disconnected worker.
+    pub(crate) fn forget_worker_name(&mut self, gone: WorkerId) {
+        self.names.retain(|_, (worker, _)| *worker != gone);
+    }
+
+    /// Returns the id of the worker with this name, whether or not it is connected.
+    pub(crate) fn worker_id_by_name(&self, name: &str) -> Option<WorkerId> {
+        self.names.get(name).map(|(worker, _)| *worker)
+    }
+
+    /// Returns a worker's stream, and whether the worker has a name.
+    pub(crate) fn worker_stream(&self, worker: WorkerId) -> Option<(StreamAddress, bool)> {
+        let found = self.streams.iter().find(|(_, viewer)| viewer.worker == worker);
+        found.map(|(stream, viewer)| (*stream, viewer.name.is_some()))
+    }
+
+    /// Iterates over the workers that take tasks, or will once their streams have caught up.
+    pub(crate) fn assignable_workers(&self) -> impl Iterator<Item = WorkerId> + Clone {
+        self.streams.values().filter(|viewer| !viewer.is_draining && !viewer.is_dismissed).map(|viewer| viewer.worker)
+    }
+
+    pub(crate) fn stream_by_name_mut(&mut self, name: &str) -> Option<&mut AttachedStream> {
+        self.streams.get_mut(&self.names.get(name)?.1?)
+    }
+
+    pub(crate) fn workers(&self) -> impl Iterator<Item = WorkerId> + Clone {
+        self.streams.values().filter(|one| one.is_live && !one.is_draining && !one.is_dismissed).map(|one| one.worker)
+    }
+
+    pub(crate) fn get_mut(&mut self, stream: StreamAddress) -> Option<&mut AttachedStream> {
+        self.streams.get_mut(&stream)
+    }
+
+    /// Returns all streams, sorted by worker id.
+    pub(crate) fn sorted_by_worker(&self) -> Vec<(StreamAddress, WorkerId)> {
+        let mut all: Vec<_> = self.streams.iter().map(|(stream, viewer)| (*stream, viewer.worker)).collect();
+        all.sort_unstable_by_key(|(_, worker)| *worker);
+        all
+    }
+
+    /// Returns how many bytes a live stream may still have to write.
+    pub(crate) fn outstanding_bytes(&self) -> usize {
+        self.unconfirmed + self.fresh.len()
+    }
+
+    pub(crate) fn record_sent_bytes(&mut self, bytes: usize) {
+        self.unconfirmed += bytes;
+    }
+
+    /// Asks the cores to confirm when their streams have written what is outstanding, unless they have been asked.
+    pub(crate) fn request_drain_confirmation(&mut self) {
+        if self.probe.is_none() {
+            self.probe = Some((self.request_write_confirmation(), self.outstanding_bytes()));
+        }
+    }
+
+    /// Records that the live streams of `core` have emptied their write queues.
+    pub(crate) fn confirm_drained(&mut self, core: CoreId) {
+        let Some((cores, bytes)) = &mut self.probe else { return };
+        cores.remove(core);
+        if cores.is_empty() {
+            self.unconfirmed = self.unconfirmed.saturating_sub(*bytes);
+            self.probe = None;
+        }
+    }
+
+    /// Marks all streams as reading pages. Returns the cores that had live ones.
+    pub(crate) fn pause(&mut self) -> CoreMask {
+        let cores = self.live_cores();
+        self.streams.values_mut().for_each(|viewer| viewer.is_live = false);
+        self.live.clear();
+        (self.unconfirmed, self.probe) = (0, None);
+        cores
+    }
+
+    /// Records whether an ack left a backlog. Returns whether the streams must be notified.
+    pub(crate) fn update_backlog(&mut self, has_backlog: bool, now: Now) -> bool {
+        if !has_backlog {
+            return std::mem::take(&mut self.has_backlog);
+        }
+        let is_due = self.next_backlog_notice.is_none_or(|at| at.is_due(now));
+        if is_due {
+            (self.has_backlog, self.next_backlog_notice) = (true, Some(now.after(BACKLOG_NOTICE_TIME)));
+        }
+        is_due
+    }
+
+    /// Returns whether the stream is attached.
+    #[must_use]
+    pub fn has(&self, core: CoreId, conn: ConnId) -> bool {
+        self.streams.contains_key(&(core, conn))
+    }
+
+    /// Marks a stream as live, after its last page.
+    pub fn go_live(&mut self, core: CoreId, conn: ConnId) {
+        let Some(AttachedStream { is_live, .. }) = self.streams.get_mut(&(core, conn)) else { return };
+        if !std::mem::replace(is_live, true) {
+            match self.live.iter_mut().find(|(other, _)| *other == core) {
+                Some((_, streams)) => *streams += 1,
+                None => self.live.push((core, 1)),
+            }
+        }
+    }
+
+    /// Removes a stream. Returns whether it was attached.
+    pub fn detach(&mut self, core: CoreId, conn: ConnId) -> bool {
+        let Some(AttachedStream { is_live: was_live, name, .. }) = self.streams.remove(&(core, conn)) else {
+            return false;
+        };
+        if let Some(name) = name {
+            self.names.remove(&name);
+        }
+        if was_live && let Some(at) = self.live.iter().position(|(other, _)| *other == core) {
+            self.live[at].1 -= 1;
+            if self.live[at].1 == 0 {
+                self.live.swap_remove(at);
+            }
+        }
+        if self.live.is_empty() {
+            self.fresh = Vec::new();
+            (self.unconfirmed, self.probe) = (0, None);
+        }
+        true
+    }
+
+    /// Returns whether no stream is attached.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.streams.is_empty()
+    }
+
+    /// Returns whether any stream is live.
+    #[must_use]
+    pub fn has_live(&self) -> bool {
+        !self.live.is_empty()
+    }
+
+    /// Calls `write` to queue text, if any stream is live. Returns whether this made the queue non-empty.
+    pub fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
+        if !self.has_live() {
+            return false;
+        }
+        let is_first = self.fresh.is_empty();
+        if is_first {
+            self.fresh.reserve(self.expected_bytes);
+        }
+        write(&mut self.fresh);
+        is_first && !self.fresh.is_empty()
+    }
+
+    /// Requests a confirmation once the queued text has been written. Returns the cores that will confirm.
+    pub fn request_write_confirmation(&mut self) -> CoreMask {
+        self.is_paced = true;
+        self.live_cores()
+    }
+
+    fn live_cores(&self) -> CoreMask {
+        let mut cores = CoreMask::NONE;
+        self.live.iter().for_each(|(core, _)| cores.insert(*core));
+        cores
+    }
+
+    /// Takes the queued text, if there is any.
+    pub fn take_live_text(&mut self) -> Option<LiveText> {
+        let (text, is_paced) = (std::mem::take(&mut self.fresh), std::mem::take(&mut self.is_paced));
+        self.expected_bytes = text.len();
+        self.unconfirmed += text.len();
+        (!text.is_empty()).then(|| LiveText { text, cores: self.live_cores(), is_paced })
+    }
+
+    /// Returns the cores that have streams, live or not.
+    #[must_use]
+    pub fn cores(&self) -> CoreMask {
+        let mut cores = CoreMask::NONE;
+        self.streams.keys().for_each(|(core, _)| cores.insert(*core));
+        cores
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queued_text_goes_only_to_cores_with_live_streams() {
+        let conn = |slot| ConnId { slot, generation: 0 };
+        let (one, two) = (CoreId(1), CoreId(2));
+        let mut viewers = AttachedStreams::default();
+        viewers.attach(one, conn(1));
+        assert!(!viewers.write(|text| text.push(b'a')), "no viewer is live");
+        viewers.go_live(one, conn(1));
+        viewers.go_live(one, conn(1));
+        viewers.attach(two, conn(1));
+        viewers.attach(one, conn(2));
+        viewers.go_live(one, conn(2));
+        assert!(viewers.write(|text| text.push(b'b')) && !viewers.write(|text| text.push(b'c')));
+        let fresh = viewers.take_live_text().unwrap();
+        assert_eq!((fresh.text, fresh.cores, fresh.is_paced), (b"bc".to_vec(), CoreMask::single(one), false));
+        assert!(viewers.take_live_text().is_none());
+        assert_eq!(viewers.cores().iter().collect::<Vec<_>>(), [one, two]);
+        assert!(viewers.detach(one, conn(1)) && viewers.has_live() && !viewers.detach(one, conn(1)));
+        viewers.write(|text| text.push(b'd'));
+        assert!(viewers.detach(one, conn(2)) && !viewers.has_live() && viewers.take_live_text().is_none());
+        assert!(viewers.detach(two, conn(1)) && viewers.is_empty());
+    }
+}

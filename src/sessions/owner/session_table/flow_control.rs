@@ -1,0 +1,58 @@
+//! Flow control for live streams (protocol §5).
+//!
+//! Live streams get each event as it arrives, which would overflow the write queue of a slow worker. So a session with
+//! pending deliveries gives its live streams only one window of unconfirmed bytes. Beyond that, they are paused: each
+//! reads pages at the pace of its socket and becomes live again when it has caught up.
+
+use std::sync::Arc;
+
+use super::SessionTable;
+use super::attached_streams::StreamAddress;
+use crate::limits::HEAVY_BYTES;
+use crate::sessions::mail::{LogPosition, SessionMail, SessionRef, StreamOrder};
+
+impl SessionTable {
+    /// Pauses a session's live streams if `bytes` more would exceed the window, unless nothing is outstanding. Returns
+    /// whether it paused them.
+    pub(crate) fn pause_if_behind(&mut self, of: SessionRef, bytes: usize) -> bool {
+        // Below `HEAVY_BYTES`, so that a slow worker causes no backpressure on publishers.
+        let window = self.shared.limits.write_queue_bytes_max.min(HEAVY_BYTES) / 2;
+        let Some(session) = self.sessions.get_mut(of).filter(|session| session.viewers.has_live()) else {
+            return false;
+        };
+        let outstanding = session.viewers.outstanding_bytes();
+        if outstanding == 0 || outstanding + bytes <= window {
+            if outstanding > window / 4 {
+                session.viewers.request_drain_confirmation();
+            }
+            return false;
+        }
+        self.pause_live_streams(of);
+        true
+    }
+
+    /// Makes a session's live streams read pages, beginning with the first event that they have not been sent.
+    pub(crate) fn pause_live_streams(&mut self, of: SessionRef) {
+        self.move_live_text_to_mail(of);
+        let Some(session) = self.sessions.get_mut(of) else { return };
+        let from = LogPosition { pending_from: session.readable_end(), log_from: session.readable_end() };
+        let cores = session.viewers.pause();
+        self.outgoing.extend(cores.iter().map(|core| (core, SessionMail::Pause { session: of, from })));
+    }
+
+    /// Queues an instruction for one stream, after all text that is already queued for the session's streams.
+    pub(crate) fn queue_stream_instruction(&mut self, of: SessionRef, (core, conn): StreamAddress, order: StreamOrder) {
+        self.move_live_text_to_mail(of);
+        self.outgoing.push_back((core, SessionMail::Stream { conn, order }));
+    }
+
+    /// Turns the text collected for a session's live streams into outgoing messages.
+    pub(super) fn move_live_text_to_mail(&mut self, of: SessionRef) {
+        let Some(fresh) = self.sessions.get_mut(of).and_then(|session| session.viewers.take_live_text()) else {
+            return;
+        };
+        let (text, is_paced) = (Arc::new(fresh.text), fresh.is_paced);
+        let live = |core| (core, SessionMail::Live { session: of, text: Arc::clone(&text), is_paced });
+        self.outgoing.extend(fresh.cores.iter().map(live));
+    }
+}

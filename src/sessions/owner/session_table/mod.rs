@@ -1,0 +1,422 @@
+//! One owner's session table, indexed by name, next timer and log size (protocol §2, §3).
+//!
+//! Invariants:
+//! - A name maps to at most one session, which has not ended. An ended session stays until its last stream closes.
+//! - `due` holds each session at most once, under its `wakes_at`. Unlike a timer wheel, a set keeps no stale entry when
+//!   a deadline moves.
+//! - `sizes` holds each session under its `log_bytes`.
+
+pub(crate) mod admin_indexes;
+pub mod attached_streams;
+pub(crate) mod batch;
+mod dormant;
+mod flow_control;
+pub(crate) mod held_events;
+pub mod session;
+pub mod session_log;
+pub mod sse_message;
+
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::aged_map::AgedMap;
+use crate::base::segment_pool::{PoolBudget, SegmentPool};
+use crate::base::slab::Slab;
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::CoreId;
+use crate::ops::metrics::CoreMetrics;
+
+pub use crate::sessions::compat::owner_session_table::*;
+use crate::sessions::delivery_mode::DeliveryMode;
+use crate::sessions::event::{AttemptStamp, DeliveryStamp, SessionEvent};
+use crate::sessions::mail::{Outbound, SessionName, SessionRef};
+use crate::sessions::shared::SessionsShared;
+use crate::store::ENDED_KEPT_MS;
+use admin_indexes::BusySessions;
+use dormant::DormantIndex;
+use session::{OpenSession, SessionStage};
+use session_log::LogEntryMetadata;
+use sse_message::write_attempt;
+
+const REMEMBERED_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
+
+/// How a session has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionEnd {
+    /// A client closed it. Requests get 410 for as long as the end is remembered. The default session reopens instead.
+    Closed,
+    /// It timed out. A client may reopen it.
+    Left,
+}
+
+/// The result of looking up a session by name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionLookup {
+    /// An open session.
+    Open(SessionRef),
+    /// A session that ended recently or is dormant.
+    Ended(SessionEnd),
+    /// No such session.
+    Unknown,
+    /// The session of another tenant.
+    Foreign,
+}
+
+/// The session table of one core, with the memory pool for its logs.
+#[derive(Debug)]
+pub struct SessionTable {
+    shared: Arc<SessionsShared>,
+    sessions: Slab<SessionRef, OpenSession>,
+    names: HashMap<Arc<str>, SessionRef>,
+    /// How sessions ended, until when that is remembered, and their tenant if it is known.
+    ended: AgedMap<(SessionEnd, Deadline, Option<Arc<str>>)>,
+    dormant: DormantIndex,
+    busy: BusySessions,
+    /// Messages for streams, in order, until the next flush.
+    outgoing: Outbound,
+    due: BTreeSet<(Deadline, SessionRef)>,
+    /// The sessions with ready tasks, under their `oldest_task_waiting_since_ms`.
+    waiting: BTreeSet<(u64, SessionRef)>,
+    sizes: BTreeSet<(usize, SessionRef)>,
+    /// The sessions with unflushed text for live streams.
+    fresh: Vec<SessionRef>,
+    /// The total size of that text.
+    fresh_bytes: usize,
+    /// The total size of the copies of held events.
+    held_bytes: usize,
+    pool: SegmentPool,
+    metrics: Arc<CoreMetrics>,
+    hasher: RandomState,
+}
+
+impl SessionTable {
+    /// Creates an empty table.
+    #[must_use]
+    pub fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
+        // Each core has a fixed share of the memory, because it can evict only from its own logs.
+        let budget = PoolBudget::new(shared.limits.session_bytes_max / shared.owners.cores());
+        Self {
+            sessions: Slab::new(),
+            names: HashMap::new(),
+            ended: AgedMap::default(),
+            dormant: DormantIndex::default(),
+            busy: BusySessions::default(),
+            outgoing: Outbound::new(),
+            due: BTreeSet::new(),
+            waiting: BTreeSet::new(),
+            sizes: BTreeSet::new(),
+            fresh: Vec::new(),
+            fresh_bytes: 0,
+            held_bytes: 0,
+            pool: SegmentPool::new(budget),
+            metrics: shared.metrics.core(usize::from(core.0)),
+            hasher: RandomState::new(),
+            shared,
+        }
+    }
+
+    /// Applies reloaded limits.
+    pub fn reload(&mut self, shared: &Arc<SessionsShared>) {
+        self.shared = Arc::clone(shared);
+    }
+
+    #[cfg(test)]
+    pub(super) fn assert_empty(&self) {
+        let left: Vec<_> = self.sessions.iter().collect();
+        assert!(left.is_empty(), "{left:?}");
+        assert!(self.names.is_empty() && self.due.is_empty() && self.sizes.is_empty());
+        assert!(self.waiting.is_empty() && self.fresh.is_empty() && self.held_bytes == 0);
+        assert_eq!((self.busy.total(None), self.metrics.session_dormant_subscriptions.value()), (0, 0));
+        assert_eq!((self.pool.budget().used_bytes(), self.metrics.session_pending.value()), (0, 0));
+    }
+
+    /// Looks up a session by name and tenant.
+    #[must_use]
+    pub fn find(&self, wanted: &SessionName, now: Now) -> SessionLookup {
+        if let Some(&found) = self.names.get(&wanted.name) {
+            let tenant = self.sessions.get(found).and_then(|session| session.tenant.as_ref());
+            let is_foreign = wanted.tenant.is_some() && wanted.tenant.as_ref() != tenant;
+            return if is_foreign { SessionLookup::Foreign } else { SessionLookup::Open(found) };
+        }
+        if !self.dormant_candidates(wanted).is_empty() {
+            return SessionLookup::Ended(SessionEnd::Left);
+        }
+        match self.ended.get(&wanted.name) {
+            Some((end, until, tenant)) if !until.is_due(now) => {
+                match (end, tenant.as_ref().zip(wanted.tenant.as_ref())) {
+                    (SessionEnd::Closed, Some((own, asked))) if own != asked => SessionLookup::Foreign,
+                    (SessionEnd::Left, Some((own, asked))) if own != asked => SessionLookup::Unknown,
+                    _ => SessionLookup::Ended(*end),
+                }
+            }
+            _ => SessionLookup::Unknown,
+        }
+    }
+
+    /// Adds a session. Its name must be unused.
+    pub fn insert(&mut self, session: OpenSession) -> SessionRef {
+        let name = Arc::clone(&session.name);
+        self.ended.remove(&name);
+        let entered = self.sessions.insert(session);
+        self.names.insert(name, entered);
+        self.sizes.insert((0, entered));
+        self.refresh_session(entered);
+        entered
+    }
+
+    /// Returns a session.
+    #[must_use]
+    pub fn get(&self, session: SessionRef) -> Option<&OpenSession> {
+        self.sessions.get(session)
+    }
+
+    /// Returns a session for modification. Call [`SessionTable::refresh_session`] afterwards.
+    pub fn get_mut(&mut self, session: SessionRef) -> Option<&mut OpenSession> {
+        self.sessions.get_mut(session)
+    }
+
+    /// Iterates over all sessions, including ended ones.
+    pub fn iter(&self) -> impl Iterator<Item = (SessionRef, &OpenSession)> {
+        self.sessions.iter()
+    }
+
+    /// Marks a session as ending, frees its name, and remembers how it ended.
+    pub fn end(&mut self, session: SessionRef, end: SessionEnd, now: Now) {
+        let Some(ended) = self.sessions.get_mut(session) else { return };
+        if ended.has_ended() {
+            return;
+        }
+        ended.stage = SessionStage::Ending;
+        if !self.dormant.remove(session, ended) {
+            self.shared.end_session();
+            let (name, tenant, is_local) = (Arc::clone(&ended.name), ended.tenant.clone(), ended.is_local());
+            self.names.remove(&name);
+            if !is_local {
+                self.record_ended_session(name, tenant, end, now.after(REMEMBERED_TIME));
+            }
+        }
+        self.refresh_session(session);
+    }
+
+    /// Remembers how a session ended, until `until`. If the list is full, the oldest entry is forgotten.
+    pub(crate) fn record_ended_session(
+        &mut self,
+        name: Arc<str>,
+        tenant: Option<Arc<str>>,
+        end: SessionEnd,
+        until: Deadline,
+    ) {
+        self.ended.remove(&name);
+        if self.ended.len() >= self.shared.limits.open_sessions_max.div_ceil(self.shared.owners.cores()) {
+            self.ended.pop_oldest();
+        }
+        self.ended.insert(name, (end, until, tenant));
+    }
+
+    pub(crate) const fn busy_sessions(&self) -> &BusySessions {
+        &self.busy
+    }
+
+    pub(crate) fn trim_log(&mut self, of: SessionRef, sequence: u64) {
+        let Some(session) = self.sessions.get_mut(of) else { return };
+        while session.log.event_count() > 0 && session.log.first() < sequence {
+            session.log.pop(&mut self.pool);
+        }
+        self.update_log_size(of);
+    }
+
+    /// Removes a session in the stage `Over`.
+    pub fn remove(&mut self, session: SessionRef) {
+        let Some(mut gone) = self.sessions.remove(session) else { return };
+        debug_assert!(gone.stage == SessionStage::Over, "only a session in the stage Over may be removed");
+        self.sizes.remove(&(gone.log_bytes, session));
+        self.waiting.remove(&(gone.waiting_since_ms.unwrap_or(0), session));
+        gone.log.clear(&mut self.pool);
+        self.busy.update(session, &gone, gone.counted_pending, 0);
+        self.pool.release(gone.counted_bytes);
+        self.metrics.session_pending.lower(gone.counted_pending as u64);
+        if let Some(at) = gone.wakes_at {
+            self.due.remove(&(at, session));
+        }
+    }
+
+    /// Updates a changed session's timer, metrics and memory accounting.
+    pub fn refresh_session(&mut self, at: SessionRef) {
+        self.recount_dormant(at);
+        let Some(session) = self.sessions.get_mut(at) else { return };
+        let next = session.next_at(&self.shared.limits);
+        if next != session.wakes_at {
+            if let Some(before) = std::mem::replace(&mut session.wakes_at, next) {
+                self.due.remove(&(before, at));
+            }
+            self.due.extend(next.map(|next| (next, at)));
+        }
+        let since = if session.deliveries.queues().is_empty() { None } else { session.deliveries.waiting_since_ms() };
+        if since != session.waiting_since_ms {
+            self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
+            self.waiting.extend(since.map(|since| (since, at)));
+        }
+        let (after, pending) = (session.retained_bytes(), session.deliveries.len());
+        let before = session.counted_bytes;
+        let pending_before = std::mem::replace(&mut session.counted_pending, pending);
+        self.busy.update(at, session, pending_before, pending);
+        self.metrics.session_pending.raise(pending.saturating_sub(pending_before) as u64);
+        self.metrics.session_pending.lower(pending_before.saturating_sub(pending) as u64);
+        self.pool.release(before.saturating_sub(after));
+        let more = after.saturating_sub(before);
+        self.evict_until_free(more);
+        // The growth has already happened, and is at most one iteration's worth. If it does not fit, it fills the
+        // budget, which blocks further growth.
+        let counted = more.min(self.pool.budget().free_bytes());
+        let is_counted = self.pool.charge(counted).is_ok();
+        if let Some(session) = self.sessions.get_mut(at) {
+            session.counted_bytes = after - more + if is_counted { counted } else { 0 };
+        }
+    }
+
+    /// Returns since when the oldest ready task of any session has waited, in Unix milliseconds.
+    pub(crate) fn oldest_task_waiting_since_ms(&self) -> Option<u64> {
+        self.waiting.first().map(|(since, _)| *since)
+    }
+
+    /// Evicts log events until `bytes` are free. Returns whether that succeeded.
+    pub fn evict_until_free(&mut self, bytes: usize) -> bool {
+        while self.pool.budget().free_bytes() < bytes {
+            if !self.evict_from_largest_log() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns the earliest timer of any session.
+    #[must_use]
+    pub fn next_at(&self) -> Option<Deadline> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    /// Returns a session whose timer is due. It stays due until [`SessionTable::refresh_session`] finds a later deadline.
+    #[must_use]
+    pub fn due_session(&self, now: Now) -> Option<SessionRef> {
+        self.due.first().filter(|(at, _)| at.is_due(now)).map(|(_, session)| *session)
+    }
+
+    /// Appends an event to a session's log, evicting from the largest log if necessary. Returns its sequence.
+    pub fn append(
+        &mut self,
+        at: SessionRef,
+        event: &SessionEvent,
+        mode: DeliveryMode,
+        expires_at: Option<Deadline>,
+    ) -> Option<u64> {
+        let note = LogEntryMetadata { id: self.hasher.hash_one(event.id()) as u32, mode, expires_at };
+        let sequence = self.push_to_log(at, note, event)?;
+        self.metrics.session_entries.increment();
+        self.update_log_size(at);
+        Some(sequence)
+    }
+
+    /// Queues an event for a session's live streams. Returns the size of their unflushed text.
+    pub fn queue_live_event(
+        &mut self,
+        to: SessionRef,
+        event: &SessionEvent,
+        has_id: bool,
+        stamp: &DeliveryStamp<'_>,
+    ) -> usize {
+        self.queue_live_attempt(to, event, has_id, stamp, None)
+    }
+
+    /// Queues an event like [`Self::queue_live_event`], with the number and ack timeout of its `attempt`.
+    pub(crate) fn queue_live_attempt(
+        &mut self,
+        to: SessionRef,
+        event: &SessionEvent,
+        has_id: bool,
+        stamp: &DeliveryStamp<'_>,
+        attempt: Option<AttemptStamp>,
+    ) -> usize {
+        let Some(session) = self.sessions.get_mut(to) else { return 0 };
+        let (mut bytes, fresh_bytes) = (0, &mut self.fresh_bytes);
+        let is_first = session.viewers.write(|text| {
+            let before = text.len();
+            write_attempt(text, event, has_id.then(|| event.id()), stamp, attempt, session.version);
+            bytes = text.len();
+            *fresh_bytes += bytes - before;
+        });
+        if is_first {
+            self.fresh.push(to);
+        }
+        bytes
+    }
+
+    /// Moves the text for live streams to `sent`. Must be called before a page is built.
+    pub fn flush(&mut self, sent: &mut Outbound) {
+        self.fresh_bytes = 0;
+        for index in 0..self.fresh.len() {
+            self.move_live_text_to_mail(self.fresh[index]);
+        }
+        self.fresh.clear();
+        sent.append(&mut self.outgoing);
+    }
+
+    /// Returns the size of all unflushed text for live streams.
+    #[must_use]
+    pub const fn unflushed_bytes(&self) -> usize {
+        self.fresh_bytes
+    }
+
+    /// Evicts the older half of the largest log. Returns false if there is nothing to evict.
+    fn evict_from_largest_log(&mut self) -> bool {
+        let Some(&(_, largest)) = self.sizes.last() else { return false };
+        let Some(session) = self.sessions.get_mut(largest).filter(|session| session.log.event_count() > 0) else {
+            return false;
+        };
+        for _ in 0..session.log.event_count().div_ceil(2) {
+            session.log.pop(&mut self.pool);
+        }
+        self.update_log_size(largest);
+        true
+    }
+
+    fn update_log_size(&mut self, at: SessionRef) {
+        let Some(session) = self.sessions.get_mut(at) else { return };
+        let after = session.log.bytes();
+        let before = std::mem::replace(&mut session.log_bytes, after);
+        if before != after {
+            self.sizes.remove(&(before, at));
+            self.sizes.insert((after, at));
+        }
+    }
+
+    /// Appends a logged event to `out`, if it is in memory.
+    pub fn read(&self, session: SessionRef, sequence: u64, out: &mut Vec<u8>) -> Option<LogEntryMetadata> {
+        self.sessions.get(session)?.log.read(&self.pool, sequence, out)
+    }
+
+    /// Iterates over the sequences in memory whose event id has the same hash as `id`, oldest first.
+    pub fn sequences_for_event_id(&self, session: SessionRef, id: &str) -> impl Iterator<Item = u64> {
+        let hash = self.hasher.hash_one(id) as u32;
+        self.sessions.get(session).into_iter().flat_map(move |session| session.log.with_hash(hash))
+    }
+
+    /// Appends an event to a session's log and returns its sequence. The caller must then update `sizes`.
+    fn push_to_log(&mut self, at: SessionRef, note: LogEntryMetadata, event: &SessionEvent) -> Option<u64> {
+        let mut has_room = true;
+        let session = loop {
+            let session = self.sessions.get_mut(at)?;
+            if !has_room || session.log.push(&mut self.pool, note, event.json()).is_ok() {
+                break session;
+            }
+            self.update_log_size(at);
+            has_room = self.evict_from_largest_log();
+        };
+        if !has_room {
+            session.log.skip_sequence(&mut self.pool);
+        }
+        session.log.trim(&mut self.pool, self.shared.limits.buffer_events_max, 1);
+        Some(session.log.next() - 1)
+    }
+}

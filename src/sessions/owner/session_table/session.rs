@@ -1,0 +1,371 @@
+//! The state and timers of one session (protocol §2).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::time::{Deadline, Now};
+use crate::limits::{Limits, SESSION_BYTES};
+use crate::store::EventRow;
+use crate::wire::json::write_number;
+
+use super::attached_streams::AttachedStreams;
+use super::held_events::HeldEvents;
+use super::session_log::SessionLog;
+use crate::protocol::moment::{Moment, unix_millis};
+pub use crate::sessions::compat::owner_session_table_session::*;
+use crate::sessions::delivery_mode::DeliveryMode;
+use crate::sessions::endpoints::LOCAL;
+use crate::sessions::event::{AttemptStamp, EnvelopeVersion, SessionEvent};
+use crate::sessions::filter::SessionFilter;
+use crate::sessions::mail::SessionName;
+use crate::sessions::pending::workers::WorkerId;
+use crate::sessions::pending::{Attempt, Deliveries, PendingKey};
+use crate::sessions::relay_events::REPLAY_WINDOW;
+
+/// The memory charged for a pending delivery, including its event id.
+pub const PENDING_BYTES: usize = 256;
+
+/// Replayable history is trimmed in steps of at most this duration.
+pub(crate) const STEP_TIME: Duration = Duration::from_secs(900);
+
+/// A session's lifecycle state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionStage {
+    /// No stream has attached yet.
+    Opened,
+    /// A stream has attached.
+    Ready,
+    /// Lookups no longer find it, and its pending deliveries are becoming dead letters.
+    Ending,
+    /// Its last event has been sent. It remains until its streams close.
+    Over,
+}
+
+/// One session.
+#[derive(Debug)]
+pub struct OpenSession {
+    /// Its `session_id`.
+    pub name: Arc<str>,
+    /// Its tenant, if it has one.
+    pub tenant: Option<Arc<str>>,
+    /// A random number that distinguishes it from other sessions of the same name.
+    pub incarnation: u64,
+    /// The creation time, in Unix milliseconds.
+    pub created_at_ms: u64,
+    /// Its lifecycle state.
+    pub stage: SessionStage,
+    /// The heartbeat interval of its streams.
+    pub heartbeat: Duration,
+    /// The first sequence of its log in this process.
+    pub begins: u64,
+    /// Its newest events.
+    pub log: SessionLog,
+    /// The log's size, as last recorded by the session table.
+    pub log_bytes: usize,
+    /// Its subscriptions, by number.
+    pub subscriptions: BTreeMap<u32, SessionSubscription>,
+    /// The memory charged for its subscriptions.
+    pub subscription_bytes: usize,
+    /// The number of its next subscription.
+    pub next_subscription: u32,
+    /// Its pending deliveries.
+    pub deliveries: Deliveries,
+    /// Retries that became due while no stream was live. The next pages include them.
+    pub missed: Vec<PendingKey>,
+    /// Its streams.
+    pub viewers: AttachedStreams,
+    /// The stored limit below which sequences may have been used, or 0 if the session is not stored.
+    pub reserved: u64,
+    /// The sequence from which its whole log is stored.
+    pub replayable_since: Option<u64>,
+    /// Checkpoints for trimming the stored log: a time, and the next sequence at that time.
+    pub steps: VecDeque<(Now, u64)>,
+    /// When it was last opened, posted to, or left by a stream.
+    pub last_client: Now,
+    /// When an event was last posted or sent.
+    pub last_traffic: Now,
+    /// It does not time out before this, so that clients can reconnect after a restart.
+    pub stays_until: Deadline,
+    /// The cached result of its last database read.
+    pub fetched: FetchedEvents,
+    /// Its due deliveries wait until then, because dead letters cannot be written.
+    pub held_until: Deadline,
+    /// Its current timer in the session table.
+    pub wakes_at: Option<Deadline>,
+    /// The memory charged for it, excluding its log.
+    pub counted_bytes: usize,
+    /// Its number of pending deliveries, as last added to the metrics.
+    pub counted_pending: usize,
+    /// Set while the session has timed out and is kept for its tracked subscriptions.
+    pub(crate) dormancy: Option<Dormancy>,
+    /// The subscriptions and bytes that it last added to the totals for dormant sessions.
+    pub(crate) counted_dormant: (usize, usize),
+    /// Since when its oldest ready task has waited, as last recorded by the session table.
+    pub(crate) waiting_since_ms: Option<u64>,
+    /// The version in which its streams get events.
+    pub(crate) version: EnvelopeVersion,
+    pub(crate) is_version_unsaved: bool,
+    /// A client has asked for `version`, or resumed a stream in it, since the session last lost all its streams.
+    pub(crate) is_version_chosen: bool,
+    /// Its replayable history from before the last restart, oldest first.
+    pub(crate) restored: VecDeque<HistorySpan>,
+    /// The highest sequence that a live stream may have received with an `id:` line.
+    pub(crate) last_shown: u64,
+    /// The end of its log that waits for a commit.
+    pub(crate) held: HeldEvents,
+    /// Oldest first.
+    pub(crate) superseded: Vec<SupersededRequest>,
+}
+
+/// An earlier request for a subscription, with other options than the current one (`subscriptions/updates.rs`).
+#[derive(Debug)]
+pub(crate) struct SupersededRequest {
+    /// The subscription's number.
+    pub(crate) subscription: u32,
+    /// The number of its own row in the database.
+    pub(crate) row: u32,
+    pub(crate) id: Box<str>,
+    pub(crate) source: Box<str>,
+    pub(crate) posted: Box<str>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Dormancy {
+    /// When its last client left, in Unix milliseconds.
+    pub(crate) since_ms: u64,
+    pub(crate) expires_at: Deadline,
+}
+
+/// Consecutive events of a replayable log that leave the replay window together.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HistorySpan {
+    /// The first sequence after the span.
+    pub(crate) end: u64,
+    pub(crate) expires_at: Deadline,
+    /// The number of events in this span and all later restored ones.
+    pub(crate) events_from_here: u64,
+}
+
+/// One subscription.
+#[derive(Debug)]
+pub struct SessionSubscription {
+    /// Its `subscription_id`.
+    pub id: Box<str>,
+    /// The subscriber's `source`.
+    pub source: Box<str>,
+    /// Its filter.
+    pub filter: SessionFilter,
+    /// The payload of its request, as posted.
+    pub posted: Box<str>,
+    /// Its delivery mode.
+    pub mode: DeliveryMode,
+    /// The creation time, in Unix milliseconds.
+    pub created_at_ms: u64,
+    /// The highest sequence delivered to it.
+    pub last_sequence: u64,
+    /// Whether it has ended. Its pending deliveries are then becoming dead letters.
+    pub is_over: bool,
+}
+
+/// A session's cache of events read from the database.
+#[derive(Debug, Default)]
+pub struct FetchedEvents {
+    /// Whether a read is in flight or waits to be retried. Due deliveries wait for it.
+    pub is_coming: bool,
+    /// When a failed read is retried.
+    pub again_at: Option<Deadline>,
+    /// The sequences that `rows` covers.
+    pub sequences: Range<u64>,
+    /// The events found.
+    pub rows: Vec<EventRow>,
+    /// The last event id that was searched for, and its sequence if found.
+    pub sought: Option<(String, Option<u64>)>,
+}
+
+impl SessionSubscription {
+    /// Returns the memory charged for the subscription, including its posted and its parsed filter.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        Self::bytes_for_request(&self.posted, &self.source)
+    }
+
+    /// Returns the memory charged for a subscription with this payload and source.
+    #[must_use]
+    pub const fn bytes_for_request(posted: &str, source: &str) -> usize {
+        512 + 4 * posted.len() + source.len()
+    }
+}
+
+impl OpenSession {
+    /// Creates a session whose log starts at the sequence `begins`.
+    #[must_use]
+    pub fn new(wanted: SessionName, heartbeat: Duration, begins: u64, at: Moment) -> Self {
+        Self {
+            incarnation: RandomState::new().hash_one(&wanted.name),
+            name: wanted.name,
+            tenant: wanted.tenant,
+            created_at_ms: unix_millis(at.time),
+            stage: SessionStage::Opened,
+            heartbeat,
+            begins,
+            log: SessionLog::new(begins),
+            log_bytes: 0,
+            subscriptions: BTreeMap::new(),
+            subscription_bytes: 0,
+            next_subscription: 1,
+            deliveries: Deliveries::default(),
+            missed: Vec::new(),
+            viewers: AttachedStreams::default(),
+            reserved: 0,
+            replayable_since: None,
+            steps: VecDeque::new(),
+            last_client: at.now,
+            last_traffic: at.now,
+            stays_until: Deadline(0),
+            fetched: FetchedEvents::default(),
+            held_until: Deadline(0),
+            wakes_at: None,
+            counted_bytes: 0,
+            counted_pending: 0,
+            dormancy: None,
+            counted_dormant: (0, 0),
+            restored: VecDeque::new(),
+            last_shown: 0,
+            version: EnvelopeVersion::V01,
+            is_version_unsaved: false,
+            is_version_chosen: false,
+            waiting_since_ms: None,
+            held: HeldEvents::default(),
+            superseded: Vec::new(),
+        }
+    }
+
+    /// Returns the lowest sequence of the log that is in memory or stored for replay.
+    #[must_use]
+    pub fn oldest(&self) -> u64 {
+        self.replayable_since.map_or(self.log.first(), |since| since.min(self.log.first()))
+    }
+
+    /// Returns the first sequence that streams may not read yet.
+    pub(crate) fn readable_end(&self) -> u64 {
+        self.held.first().map_or(self.log.next(), |(sequence, _)| sequence)
+    }
+
+    /// Returns whether the session is ending or over.
+    #[must_use]
+    pub const fn has_ended(&self) -> bool {
+        matches!(self.stage, SessionStage::Ending | SessionStage::Over)
+    }
+
+    /// Returns whether this is the default session, which never times out.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        &*self.name == LOCAL
+    }
+
+    /// Returns when the session times out if no stream attaches.
+    #[must_use]
+    pub fn grace_deadline(&self, limits: &Limits) -> Option<Deadline> {
+        let is_left = !self.is_local() && self.viewers.is_empty();
+        is_left.then(|| self.last_client.after(limits.session_grace_time).max(self.stays_until))
+    }
+
+    /// Returns when the session times out if no event arrives. A connected worker that holds a task is not idle.
+    #[must_use]
+    pub fn idle_deadline(&self, limits: &Limits) -> Option<Deadline> {
+        let is_working = !self.viewers.is_empty() && (self.deliveries.has_active_delivery() || !self.held.is_empty());
+        let has_idle_time = !is_working && !self.is_local() && !limits.session_idle_time.is_zero();
+        has_idle_time.then(|| self.last_traffic.after(limits.session_idle_time).max(self.stays_until))
+    }
+
+    /// Returns whether a client is known to depend on the current envelope version.
+    pub(crate) fn is_version_in_use(&self) -> bool {
+        let is_chosen = self.is_version_chosen || self.version != EnvelopeVersion::default();
+        !self.subscriptions.is_empty() || (is_chosen && !self.viewers.is_empty())
+    }
+
+    /// Returns the session's next timer.
+    #[must_use]
+    pub fn next_at(&self, limits: &Limits) -> Option<Deadline> {
+        let deliveries = self.deliveries.next_at().filter(|_| !self.fetched.is_coming);
+        let deliveries = deliveries.map(|at| at.max(self.held_until));
+        if self.has_ended() {
+            return self.fetched.again_at;
+        }
+        let queued =
+            self.next_queued_delivery(self.last_traffic).filter(|_| !self.fetched.is_coming).map(|(at, ..)| at);
+        let worker = self.deliveries.next_worker_removal().map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
+        let [grace, idle] = match self.dormancy {
+            Some(_) => [self.expires_at(), None],
+            None => [self.grace_deadline(limits), self.idle_deadline(limits)],
+        };
+        [deliveries, queued, worker, self.fetched.again_at, grace, idle, self.next_trim_at()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Returns the next delivery that a work queue can send to a live stream, and from when.
+    pub(crate) fn next_queued_delivery(&self, now: Now) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
+        if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
+            return None;
+        }
+        self.deliveries.next_queued(self.viewers.workers(), self.viewers.assignable_workers(), now)
+    }
+
+    /// Returns when a dormant session ends. Without subscriptions, it ends at once.
+    pub(crate) fn expires_at(&self) -> Option<Deadline> {
+        self.dormancy.map(|dormancy| if self.subscriptions.is_empty() { Deadline(0) } else { dormancy.expires_at })
+    }
+
+    /// Returns when its replayable history must be checked even if no event arrives.
+    fn next_trim_at(&self) -> Option<Deadline> {
+        self.replayable_since?;
+        let restored = self.restored.front().map(|span| span.expires_at);
+        let oldest = self.steps.front().map(|(at, _)| at.after(REPLAY_WINDOW));
+        let open = self.steps.back().filter(|(_, end)| *end < self.log.next()).map(|(at, _)| at.after(STEP_TIME));
+        [restored, oldest, open].into_iter().flatten().min()
+    }
+
+    /// Returns the memory of its pending deliveries and subscriptions, plus its own if it is dormant.
+    #[must_use]
+    pub fn retained_bytes(&self) -> usize {
+        self.deliveries.len() * PENDING_BYTES + self.subscription_bytes + self.dormancy.map_or(0, |_| SESSION_BYTES)
+    }
+
+    /// Returns the cursor for a sequence: `{incarnation}.{sequence}`.
+    #[must_use]
+    pub fn cursor(&self, sequence: u64) -> String {
+        // Every delivery needs a cursor, and `format!` would dominate its cost.
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        let digit = |place| DIGITS[(self.incarnation >> (60 - 4 * place)) as usize & 0xf];
+        let mut cursor = Vec::with_capacity(16 + 1 + 20);
+        cursor.extend_from_slice(&std::array::from_fn::<u8, 16, _>(digit));
+        cursor.push(b'.');
+        write_number(&mut cursor, sequence);
+        String::from_utf8(cursor).unwrap_or_default()
+    }
+
+    /// Parses a cursor. Returns `None` if it is malformed, from another session or in the future.
+    #[must_use]
+    pub fn parse_cursor(&self, cursor: &str) -> Option<u64> {
+        let (incarnation, sequence) = cursor.split_once('.')?;
+        let is_ours = incarnation == format!("{:016x}", self.incarnation);
+        let sequence: u64 = sequence.parse().ok()?;
+        (is_ours && sequence < self.log.next() && self.cursor(sequence) == cursor).then_some(sequence)
+    }
+}
+
+/// Begins or repeats an attempt to deliver `event`. Returns `None` if nothing must be sent.
+pub(crate) fn start_lease(
+    deliveries: &mut Deliveries,
+    key: PendingKey,
+    event: &SessionEvent,
+    at: Moment,
+) -> Option<(Attempt, AttemptStamp)> {
+    let attempt = deliveries.begin_leased_attempt(key, event.lease_terms(), at.now, unix_millis(at.time))?;
+    Some((attempt, AttemptStamp { number: attempt.number, ack_timeout_ms: deliveries.get(key)?.ack_timeout_ms() }))
+}

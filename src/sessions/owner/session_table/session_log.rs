@@ -1,0 +1,122 @@
+//! A session's log in memory.
+//!
+//! Events are kept as posted. The `delivery` members are added when an event is sent (`event/splice.rs`).
+//!
+//! Invariant: the records have consecutive sequences that end just before `next`.
+
+use crate::base::segment_log::{PackedRecords, SegmentLog};
+use crate::base::segment_pool::{PoolFull, SegmentPool};
+use crate::base::time::Deadline;
+
+pub use crate::sessions::compat::owner_session_table_session_log::*;
+use crate::sessions::delivery_mode::DeliveryMode;
+
+/// Maximum events removed for each appended one. This spreads out the work after a reload lowers the limit.
+const TRIMMED_MAX: usize = 1000;
+
+/// The metadata of a logged event.
+#[derive(Debug, Clone, Copy)]
+pub struct LogEntryMetadata {
+    /// The hash of its id.
+    pub id: u32,
+    /// Its delivery mode.
+    pub mode: DeliveryMode,
+    /// When it expires.
+    pub expires_at: Option<Deadline>,
+}
+
+/// The newest events of one session.
+#[derive(Debug)]
+pub struct SessionLog {
+    records: SegmentLog<LogEntryMetadata>,
+    next: u64,
+}
+
+impl SessionLog {
+    /// Creates an empty log that starts at the sequence `next`.
+    #[must_use]
+    pub fn new(next: u64) -> Self {
+        Self { records: SegmentLog::default(), next }
+    }
+
+    /// Returns the sequence of the next event.
+    #[must_use]
+    pub const fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// Returns the lowest sequence in memory, or the next sequence if the log is empty.
+    #[must_use]
+    pub fn first(&self) -> u64 {
+        self.next - self.records.len() as u64
+    }
+
+    /// Returns the number of events in memory.
+    #[must_use]
+    pub fn event_count(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Returns the pool memory in use, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.records.bytes()
+    }
+
+    /// Appends an event.
+    ///
+    /// # Errors
+    /// The pool is full. The log is unchanged.
+    pub fn push(&mut self, pool: &mut SegmentPool, note: LogEntryMetadata, posted: &str) -> Result<(), PoolFull> {
+        self.records.push(pool, note, &[posted.as_bytes()])?;
+        self.next += 1;
+        Ok(())
+    }
+
+    /// Appends all of `events`, or none of them if the pool has no room.
+    pub(crate) fn extend(
+        &mut self,
+        pool: &mut SegmentPool,
+        events: &PackedRecords<LogEntryMetadata>,
+    ) -> Result<(), PoolFull> {
+        self.records.extend(pool, events)?;
+        self.next += events.len() as u64;
+        Ok(())
+    }
+
+    /// Removes the oldest events above `events_max`, after `appended` events were added.
+    #[inline]
+    pub(crate) fn trim(&mut self, pool: &mut SegmentPool, events_max: usize, appended: usize) {
+        if self.event_count() > events_max {
+            self.records.discard_oldest(pool, (self.event_count() - events_max).min(appended * TRIMMED_MAX));
+        }
+    }
+
+    /// Skips the sequence of an event that does not fit. Clears the log, which must have no gaps.
+    pub fn skip_sequence(&mut self, pool: &mut SegmentPool) {
+        self.records.clear(pool);
+        self.next += 1;
+    }
+
+    /// Evicts the oldest event.
+    pub fn pop(&mut self, pool: &mut SegmentPool) {
+        self.records.pop(pool);
+    }
+
+    /// Evicts all events.
+    pub fn clear(&mut self, pool: &mut SegmentPool) {
+        self.records.clear(pool);
+    }
+
+    /// Appends an event to `out`, if it is in memory.
+    pub fn read(&self, pool: &SegmentPool, sequence: u64, out: &mut Vec<u8>) -> Option<LogEntryMetadata> {
+        let index = usize::try_from(sequence.checked_sub(self.first())?).ok()?;
+        self.records.read(pool, index, out)
+    }
+
+    /// Iterates over the sequences of events whose id has this hash, oldest first.
+    pub fn with_hash(&self, id: u32) -> impl Iterator<Item = u64> {
+        let notes = (0..self.event_count()).filter_map(|index| self.records.metadata(index));
+        (self.first()..).zip(notes).filter(move |(_, note)| note.id == id).map(|(sequence, _)| sequence)
+    }
+}

@@ -1,0 +1,34 @@
+//! Formats events as SSE messages.
+
+use crate::wire::sse::{self, EventId};
+
+use crate::sessions::delivery_mode::DeliveryMode;
+use crate::sessions::event::{AttemptStamp, DeliveryStamp, EnvelopeVersion, SessionEvent};
+
+/// The stamp of an event that is not in the log, such as `event.redelivered` or a copy of `session.ready`.
+pub const BESIDE_THE_LOG: DeliveryStamp<'static> = DeliveryStamp { mode: DeliveryMode::BestEffort, place: None };
+
+/// Appends one message. An event sent out of log order must have no id, so that the client's position never moves back.
+pub fn write_message(out: &mut Vec<u8>, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) {
+    write_attempt(out, event, has_id.then(|| event.id()), stamp, None, event.version());
+}
+
+/// Appends one message in a session's `version`, with the attempt that it belongs to if the event is tracked.
+pub(crate) fn write_attempt(
+    out: &mut Vec<u8>,
+    event: &SessionEvent,
+    id: Option<&str>,
+    stamp: &DeliveryStamp<'_>,
+    attempt: Option<AttemptStamp>,
+    version: EnvelopeVersion,
+) {
+    let id = id.map(|text| EventId { text, numbers: &[] });
+    // The core that sends the messages adds the chunk framing.
+    sse::write_event(out, id, event.kind(), |out| {
+        let start = out.len();
+        event.write_attempt(out, stamp, attempt);
+        if event.version() != version {
+            version.convert(out, start);
+        }
+    });
+}

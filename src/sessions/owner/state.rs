@@ -1,0 +1,52 @@
+//! The state that the owner's modules share. It has public fields so that its parts can be borrowed separately.
+
+use std::sync::Arc;
+
+use crate::engine::service::CoreId;
+use crate::ops::metrics::CoreMetrics;
+use crate::store::StoreHandle;
+
+use super::ledger::Ledger;
+use super::matching::Subscribers;
+use super::session_table::SessionTable;
+pub use crate::sessions::compat::owner_state::*;
+use crate::sessions::relay_events::Announcer;
+use crate::sessions::shared::SessionsShared;
+
+/// The owner's state: sessions, subscription index, uncommitted changes and the relay's own queued events.
+#[derive(Debug)]
+pub struct OwnerState {
+    /// This core.
+    pub core: CoreId,
+    /// The settings and counters of all cores.
+    pub shared: Arc<SessionsShared>,
+    /// This core's metrics.
+    pub metrics: Arc<CoreMetrics>,
+    /// The session table.
+    pub book: SessionTable,
+    /// The subscription index.
+    pub subscribers: Subscribers,
+    /// The uncommitted database changes.
+    pub ledger: Ledger,
+    /// Builds and queues the relay's own events.
+    pub announcer: Announcer,
+    /// The work done for the current message, measured in deliveries of small events.
+    pub spent: usize,
+}
+
+impl OwnerState {
+    /// Creates the state of a core without sessions.
+    #[must_use]
+    pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
+        Self {
+            core,
+            metrics: shared.metrics.core(usize::from(core.0)),
+            book: SessionTable::new(core, Arc::clone(&shared)),
+            subscribers: Subscribers::new(core, Arc::clone(&shared)),
+            ledger: Ledger::new(core, store),
+            announcer: Announcer::new(core),
+            spent: 0,
+            shared,
+        }
+    }
+}

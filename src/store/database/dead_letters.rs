@@ -1,0 +1,83 @@
+//! The dead letters of one session: lists them, evicts them, and deletes them after a late ack.
+//!
+//! The table `dead_letter_count` has the number of dead letters of each session. Triggers keep it up to date.
+
+use rusqlite::{Result, Row, params};
+
+use super::Database;
+use crate::store::backend::ack_matches_dead_letter;
+use crate::store::decode::RowReader;
+use crate::store::query::SessionDeadLetterQuery;
+use crate::store::rows::{DeadLetterRow, QueryResult};
+
+impl Database {
+    /// Deletes the oldest dead letter of the session that has the most.
+    pub(super) fn evict_dead_letter(&mut self) -> Result<()> {
+        let largest = "SELECT session, tenant FROM dead_letter_count ORDER BY letters DESC LIMIT 1";
+        let (session, tenant): (String, Option<String>) =
+            self.connection.prepare_cached(largest)?.query_row([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let oldest = "DELETE FROM dead_letter
+                      WHERE id = (SELECT id FROM dead_letter WHERE session = ?1 AND tenant IS ?2 ORDER BY id LIMIT 1)";
+        let evicted = self.execute_counting_rows(oldest, params![session, tenant])? as u64;
+        self.dead_letters.held -= evicted;
+        self.dead_letters.evictions += evicted;
+        self.last_evicted = session;
+        Ok(())
+    }
+
+    /// Deletes the dead letters of a session that a late ack settles.
+    pub(super) fn acknowledge_dead_letters(
+        &mut self,
+        session: &str,
+        tenant: Option<&str>,
+        event_id: &str,
+        sequence: Option<u64>,
+    ) -> Result<()> {
+        let sent_id = |row: &Row<'_>| {
+            ack_matches_dead_letter(row.bytes("payload")?, sequence).then(|| row.text("id")).transpose()
+        };
+        let query = "SELECT id, payload FROM dead_letter WHERE session = ?1 AND event_id = ?2 AND tenant IS ?3";
+        let mut statement = self.connection.prepare_cached(query)?;
+        let ids: Vec<_> = statement.query_map(params![session, event_id, tenant], sent_id)?.collect::<Result<_>>()?;
+        drop(statement);
+        for id in ids.into_iter().flatten() {
+            let removed = self.execute_counting_rows("DELETE FROM dead_letter WHERE id = ?1", params![id])? as u64;
+            self.dead_letters.held -= removed;
+            self.dead_letters.acknowledged += removed;
+        }
+        Ok(())
+    }
+
+    /// Returns the tenant and the number of dead letters of each session that `wanted` selects.
+    pub(super) fn dead_letter_counts_by_tenant(
+        &self,
+        wanted: &SessionDeadLetterQuery,
+    ) -> Result<Vec<(Option<String>, u64)>> {
+        let query = "SELECT tenant, letters FROM dead_letter_count WHERE session = ?1 AND (?2 IS NULL OR tenant = ?2)";
+        let read = |row: &Row<'_>| Ok((row.get("tenant")?, row.number("letters")?));
+        self.connection.prepare_cached(query)?.query_map(params![wanted.session, wanted.tenant], read)?.collect()
+    }
+
+    /// Returns a page of a session's dead letters, oldest first.
+    pub(super) fn dead_letter_page(&self, wanted: &SessionDeadLetterQuery) -> Result<QueryResult> {
+        let SessionDeadLetterQuery { session, after, limit, bytes_max, .. } = wanted;
+        let read = |query, values| self.query_page(query, values, DeadLetterRow::approximate_bytes, *limit, *bytes_max);
+        let holders = self.dead_letter_counts_by_tenant(wanted)?;
+        let tenant = holders.first().and_then(|(tenant, _)| tenant.as_deref());
+        let count = i64::try_from(*limit).unwrap_or(i64::MAX).saturating_add(1);
+        let (of_one, of_several) = (params![session, after, tenant], params![session, after, count]);
+        let (rows, more) = match holders.len() {
+            0 => (Vec::new(), false),
+            1 => read("SELECT * FROM dead_letter WHERE session = ?1 AND id > ?2 AND tenant IS ?3 ORDER BY id", of_one)?,
+            // The index does not have the ids of several tenants in one order, so they are sorted before any row is
+            // read.
+            _ => read(
+                "SELECT * FROM dead_letter
+                 WHERE id IN (SELECT id FROM dead_letter WHERE session = ?1 AND id > ?2 ORDER BY id LIMIT ?3)
+                 ORDER BY id",
+                of_several,
+            )?,
+        };
+        Ok(QueryResult::DeadLetters { rows, more })
+    }
+}

@@ -1,0 +1,244 @@
+//! The index by arrival: the session and label of every event, in *chunks* of consecutive events.
+//!
+//! A chunk's key is the last arrival number of the chunk before it, which shows a scan that one is missing. The scan
+//! then reads the segments instead. The newest chunk is in memory, and is saved whenever a session's entries are.
+
+use rusqlite::{OptionalExtension, params};
+
+use super::HistoryDatabase;
+use super::blob_encoding::{BlobReader, BlobWriter, blob_column};
+use super::digest::EventDigest;
+use super::labels::{LabelId, UNLABELLED};
+use super::query::IndexMatcher;
+use super::rows::{clamp_to_i64, read_u64_column};
+
+pub(super) const CHUNK_EVENTS: usize = if cfg!(test) { 5 } else { 1024 };
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ChunkEntry {
+    pub(super) arrival: u64,
+    pub(super) session: u64,
+    pub(super) label: LabelId,
+}
+
+impl ChunkEntry {
+    /// Returns the entry for rows that are missing up to `arrival`. No session has its id.
+    pub(super) fn missing(arrival: u64) -> Self {
+        Self { arrival, session: 0, label: UNLABELLED }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ArrivalChunk {
+    after: u64,
+    digest: EventDigest,
+    entries: Vec<ChunkEntry>,
+}
+
+impl ArrivalChunk {
+    pub(super) fn new(after: u64) -> Self {
+        Self { after, digest: EventDigest::EMPTY, entries: Vec::new() }
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.after.max(self.digest.last_arrival())
+    }
+
+    /// Adds an entry, unless the index already has it.
+    pub(super) fn add(&mut self, entry: ChunkEntry, time_ms: i64) {
+        if entry.arrival > self.end() {
+            self.digest.add(entry.arrival, time_ms, entry.label);
+            self.entries.push(entry);
+        }
+    }
+}
+
+/// Receives entries, and the arrival number up to which they are complete. Returns whether to continue.
+type ChunkVisitor<'a> = dyn FnMut(&[ChunkEntry], u64) -> rusqlite::Result<bool> + 'a;
+/// Returns whether an entry stays in the index.
+type EntryFilter<'a> = dyn FnMut(&HistoryDatabase, &ChunkEntry) -> rusqlite::Result<bool> + 'a;
+
+impl HistoryDatabase {
+    /// Loads the newest chunk, which must reach `indexed_until`.
+    pub(super) fn load_chunk(&mut self, indexed_until: u64) -> rusqlite::Result<()> {
+        let select = "SELECT follows, digest FROM chunk ORDER BY follows DESC LIMIT 1";
+        let newest =
+            self.connection.query_row(select, [], |row| Ok((read_u64_column(row, 0)?, blob_column(row, 1).to_vec())));
+        self.chunk = ArrivalChunk::new(indexed_until);
+        if let Some((after, digest)) = newest.optional()?
+            && let Some(digest) = EventDigest::unpack(&digest, after)
+            && digest.last_arrival() >= indexed_until
+            && let Some(entries) = self.chunk_entries(after)?
+        {
+            self.chunk = ArrivalChunk { after, digest, entries };
+        }
+        Ok(())
+    }
+
+    /// Begins a new chunk if the newest is full.
+    pub(super) fn rotate_chunk(&mut self) -> rusqlite::Result<()> {
+        if self.chunk.entries.len() >= CHUNK_EVENTS {
+            self.save_chunk()?;
+            self.chunk = ArrivalChunk::new(self.chunk.end());
+        }
+        Ok(())
+    }
+
+    pub(super) fn save_chunk(&self) -> rusqlite::Result<()> {
+        self.put_chunk(&self.chunk)
+    }
+
+    fn put_chunk(&self, ArrivalChunk { after, digest, entries }: &ArrivalChunk) -> rusqlite::Result<()> {
+        let (mut writer, mut previous) = (BlobWriter::default(), ChunkEntry::missing(*after));
+        for entry in entries {
+            writer.write_varint(entry.arrival - previous.arrival);
+            writer.write_delta(entry.session.cast_signed(), previous.session.cast_signed());
+            writer.write_varint(entry.label.into());
+            previous = *entry;
+        }
+        for (replace, blob) in [
+            ("REPLACE INTO chunk VALUES (?1, ?2)", digest.pack(*after)),
+            ("REPLACE INTO chunk_content VALUES (?1, ?2)", writer.finish(*after)),
+        ] {
+            self.connection.prepare_cached(replace)?.execute(params![after.cast_signed(), blob])?;
+        }
+        Ok(())
+    }
+
+    /// Removes the entries in `[first, last]` that `keep` rejects, and joins the chunks that then fit in one. Each
+    /// chunk keeps its bounds, so that the next one still follows it.
+    pub(super) fn retain_in_chunks(
+        &mut self,
+        first: u64,
+        last: u64,
+        keep: &mut EntryFilter<'_>,
+    ) -> rusqlite::Result<()> {
+        let mut retained = |database: &Self, chunk: &ArrivalChunk| {
+            let mut entries = Vec::new();
+            for entry in &chunk.entries {
+                if !(first..=last).contains(&entry.arrival) || keep(database, entry)? {
+                    entries.push(*entry);
+                }
+            }
+            let digest = chunk.digest.with_recounted_labels(entries.iter().map(|entry| entry.label));
+            Ok::<_, rusqlite::Error>(ArrivalChunk { after: chunk.after, digest, entries })
+        };
+        // This begins one chunk early, which can take what remains of the next.
+        let select = "SELECT follows, digest FROM chunk WHERE follows < ?2 AND follows >= coalesce((SELECT follows \
+                      FROM chunk WHERE follows < ?1 ORDER BY follows DESC LIMIT 1 OFFSET 1), 0) ORDER BY follows";
+        let stored: Vec<_> = self
+            .connection
+            .prepare_cached(select)?
+            .query_map([first, last.min(self.chunk.after)].map(clamp_to_i64), |row| {
+                let after = read_u64_column(row, 0)?;
+                Ok(EventDigest::unpack(blob_column(row, 1), after).map(|digest| (after, digest)))
+            })?
+            .collect::<Result<_, _>>()?;
+        let mut previous: Option<ArrivalChunk> = None;
+        // A scan reads the segments instead of a damaged chunk.
+        for (after, digest) in stored.into_iter().flatten() {
+            let Some(entries) = self.chunk_entries(after)? else { continue };
+            let mut chunk = retained(self, &ArrivalChunk { after, digest, entries })?;
+            let fits = |other: &mut ArrivalChunk| {
+                other.end() == after && other.entries.len() + chunk.entries.len() <= CHUNK_EVENTS
+            };
+            if let Some(mut joined) = previous.take_if(fits) {
+                for delete in ["DELETE FROM chunk WHERE follows = ?1", "DELETE FROM chunk_content WHERE follows = ?1"] {
+                    self.connection.prepare_cached(delete)?.execute([after.cast_signed()])?;
+                }
+                joined.entries.append(&mut chunk.entries);
+                joined.digest.extend_to_cover(&chunk.digest);
+                chunk = joined;
+            }
+            self.put_chunk(&chunk)?;
+            previous = Some(chunk);
+        }
+        if self.chunk.after < last {
+            self.chunk = retained(self, &self.chunk)?;
+            self.save_chunk()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the chunks that end at or before `arrival`, except the newest.
+    pub(super) fn delete_chunks(&self, arrival: u64) -> rusqlite::Result<()> {
+        for table in ["chunk_content", "chunk"] {
+            let kept = "SELECT max(follows) FROM chunk WHERE follows <= ?1";
+            let delete = format!("DELETE FROM {table} WHERE follows < ({kept})");
+            self.connection.prepare_cached(&delete)?.execute([clamp_to_i64(arrival)])?;
+        }
+        Ok(())
+    }
+
+    fn chunk_entries(&self, after: u64) -> rusqlite::Result<Option<Vec<ChunkEntry>>> {
+        let mut select = self.connection.prepare_cached("SELECT entries FROM chunk_content WHERE follows = ?1")?;
+        Ok(select.query_row([after.cast_signed()], |row| Ok(unpack(blob_column(row, 0), after))).optional()?.flatten())
+    }
+
+    /// Visits the entries above `done`. A chunk without a wanted event appears empty.
+    pub(super) fn visit_chunks(
+        &self,
+        mut done: u64,
+        matcher: &IndexMatcher<'_>,
+        visit: &mut ChunkVisitor<'_>,
+    ) -> rusqlite::Result<()> {
+        let mut visit = |entries: &[ChunkEntry], done: &mut u64, end: u64| {
+            let first = entries.partition_point(|entry| entry.arrival <= *done);
+            *done = end;
+            visit(&entries[first..], end)
+        };
+        while done < self.chunk.after {
+            let select = "SELECT follows, digest FROM chunk WHERE follows < ?2 \
+                          AND follows >= (SELECT max(follows) FROM chunk WHERE follows <= ?1) ORDER BY follows";
+            let mut statement = self.connection.prepare_cached(select)?;
+            let mut rows = statement.query([done, self.chunk.after].map(clamp_to_i64))?;
+            while let Some(row) = rows.next()? {
+                let after = read_u64_column(row, 0)?;
+                let digest = EventDigest::unpack(blob_column(row, 1), after);
+                let Some(digest) = digest.filter(|digest| after <= done && done < digest.last_arrival()) else { break };
+                let entries =
+                    if matcher.may_match_digest(&digest) { self.chunk_entries(after)? } else { Some(Vec::new()) };
+                let Some(entries) = entries else { break };
+                if !visit(&entries, &mut done, digest.last_arrival())? {
+                    return Ok(());
+                }
+            }
+            if done < self.chunk.after {
+                let entries = self.entries_from_segments(done, self.chunk.after)?;
+                let end = entries.last().map_or(self.chunk.after, |last| last.arrival);
+                if !visit(&entries, &mut done, end)? {
+                    return Ok(());
+                }
+            }
+        }
+        visit(&self.chunk.entries, &mut done, u64::MAX).map(drop)
+    }
+
+    /// Returns about a chunk's worth of the first entries in `(after, until]`.
+    fn entries_from_segments(&self, after: u64, until: u64) -> rusqlite::Result<Vec<ChunkEntry>> {
+        let mut entries = Vec::new();
+        self.scan_segments(after, until, &mut |row| {
+            entries.push(row.map_or_else(ChunkEntry::missing, |row| ChunkEntry {
+                arrival: row.head.place.arrival,
+                session: row.head.session,
+                label: row.head.place.label,
+            }));
+            Ok(entries.len() < CHUNK_EVENTS)
+        })?;
+        Ok(entries)
+    }
+}
+
+fn unpack(blob: &[u8], after: u64) -> Option<Vec<ChunkEntry>> {
+    let (mut reader, mut entry) = (BlobReader::new(blob, after)?, ChunkEntry::missing(after));
+    let mut entries = Vec::with_capacity(CHUNK_EVENTS);
+    while !reader.remaining().is_empty() {
+        entry = ChunkEntry {
+            arrival: entry.arrival.checked_add(reader.read_varint()?)?,
+            session: reader.read_delta(entry.session.cast_signed())?.cast_unsigned(),
+            label: reader.read_varint()?.try_into().ok()?,
+        };
+        entries.push(entry);
+    }
+    Some(entries)
+}

@@ -1,0 +1,45 @@
+//! Keeps the history from filling its file system.
+//!
+//! Removing events takes space before it frees any, because every change passes through the write-ahead log. New events
+//! are therefore refused while there is still room to copy the log into the database and to drop a segment.
+
+use super::rows::{HistoryError, HistoryResult};
+use super::{HISTORY_FILE, HistoryDatabase, LOG_FILE};
+
+/// The most that one step of indexing, sweeping or shrinking writes.
+const STEP_BYTES: u64 = 4 << 20;
+/// Room for the pages that every commit rewrites.
+const COMMIT_BYTES: u64 = 256 << 10;
+
+impl HistoryDatabase {
+    /// Returns whether `bytes` of events can be written without using the space that removals need.
+    fn has_disk_space(&self, bytes: u64) -> bool {
+        let Some(free) = self.directory.free_bytes() else { return true };
+        let (log, file) = (self.directory.file_bytes(LOG_FILE), self.directory.file_bytes(HISTORY_FILE));
+        // Dropping a segment logs all of its pages, which can be half empty.
+        let removal = (2 * self.limits.segment_bytes() + STEP_BYTES).min(file + log + bytes);
+        free >= log + 2 * bytes + removal + COMMIT_BYTES
+    }
+
+    /// Empties the write-ahead log if space is short. A failure shows in the write that follows.
+    pub(super) fn truncate_wal_if_disk_low(&mut self) {
+        if !self.has_disk_space(0) {
+            let _still_short = self.truncate_wal();
+        }
+    }
+
+    /// Makes room for `bytes` of events by returning unused space to the file system. Fails if that is not enough.
+    pub(crate) fn ensure_disk_space(&mut self, bytes: u64) -> HistoryResult<()> {
+        while !self.has_disk_space(bytes) {
+            self.truncate_wal()?;
+            if !self.has_disk_space(bytes)
+                && !self.vacuum(0)?
+                && !self.delete_expired()?
+                && !self.thin_segment_step()?
+            {
+                return Err(HistoryError::new("the disk is nearly full"));
+            }
+        }
+        Ok(())
+    }
+}

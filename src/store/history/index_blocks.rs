@@ -1,0 +1,208 @@
+//! The index by session and position: each session's [`IndexEntry`]s in *blocks* of consecutive keys.
+//!
+//! The table `block` has each block's highest key and its digest. The entries are in `block_content`, so that skipping
+//! a block does not read them.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use rusqlite::{OptionalExtension, Params, params};
+
+use super::HistoryDatabase;
+use super::blob_encoding::{BlobReader, BlobWriter, blob_column};
+use super::digest::{EventDigest, UNKNOWN_TIME};
+use super::rows::{IndexEntry, IndexKey, ScanOrder, StoredSession, clamp_to_i64, read_u64_column};
+
+const BLOCK_EVENTS: usize = if cfg!(test) { 4 } else { 480 };
+/// New events join a session's last block while it has fewer than this.
+const SMALL_BLOCK_EVENTS: u64 = if cfg!(test) { 3 } else { 96 };
+const ENTRY_BYTES_MIN: usize = 13;
+
+const ASCENDING: &str = "SELECT epoch, seq, arrival, content, digest FROM block \
+    WHERE session = ?1 AND (epoch, seq, arrival) >= (?2, ?3, ?4) ORDER BY epoch, seq, arrival";
+const DESCENDING: &str = "SELECT epoch, seq, arrival, content, digest FROM block \
+    WHERE session = ?1 AND (epoch, seq, arrival) < (?2, ?3, ?4) ORDER BY epoch DESC, seq DESC, arrival DESC";
+const ARRIVED: &str = "SELECT epoch, seq, arrival, content, digest FROM block \
+    WHERE session = ?1 AND arrival > ?2 ORDER BY epoch, seq, arrival";
+
+#[derive(Debug)]
+pub(super) struct IndexBlock {
+    pub(super) last: IndexKey,
+    pub(super) digest: EventDigest,
+    content: i64,
+}
+
+/// Receives a block, and returns whether to continue.
+type BlockVisitor<'a> = dyn FnMut(IndexBlock) -> rusqlite::Result<bool> + 'a;
+
+fn key_parameters(session: u64, ((epoch, seq), arrival): IndexKey) -> [i64; 4] {
+    [session.cast_signed(), epoch, seq, clamp_to_i64(arrival)]
+}
+
+impl HistoryDatabase {
+    /// Visits the blocks that may have keys in `order`. Returns whether all were visited.
+    pub(super) fn visit_blocks(
+        &self,
+        session: u64,
+        order: ScanOrder,
+        visit: &mut BlockVisitor<'_>,
+    ) -> rusqlite::Result<bool> {
+        if let ScanOrder::Before(Some(key)) = order
+            && let Some(block) = self.first_block(session, ScanOrder::After(Some(key)))?
+            && !visit(block)?
+        {
+            return Ok(false);
+        }
+        let (select, key) = match order {
+            ScanOrder::After(key) => (ASCENDING, key.unwrap_or(((i64::MIN, 0), 0))),
+            ScanOrder::Before(key) => (DESCENDING, key.unwrap_or(((i64::MAX, i64::MAX), u64::MAX))),
+        };
+        let end = self.find_block(select, key_parameters(session, key), |block| {
+            Ok(if visit(block)? { Continue(()) } else { Break(()) })
+        })?;
+        Ok(end.is_none())
+    }
+
+    pub(super) fn first_block(&self, session: u64, order: ScanOrder) -> rusqlite::Result<Option<IndexBlock>> {
+        let mut first = None;
+        self.visit_blocks(session, order, &mut |block| {
+            first = Some(block);
+            Ok(false)
+        })?;
+        Ok(first)
+    }
+
+    /// Returns the first wanted block with an arrival number above `after`. The session must be in order.
+    pub(super) fn first_block_after_arrival(
+        &self,
+        session: u64,
+        after: u64,
+        is_wanted: impl Fn(&EventDigest) -> bool,
+    ) -> rusqlite::Result<Option<IndexBlock>> {
+        self.find_block(ARRIVED, [session.cast_signed(), clamp_to_i64(after)], |block| {
+            Ok(if is_wanted(&block.digest) { Break(block) } else { Continue(()) })
+        })
+    }
+
+    fn find_block<T>(
+        &self,
+        select: &str,
+        values: impl Params,
+        mut visit: impl FnMut(IndexBlock) -> rusqlite::Result<ControlFlow<T>>,
+    ) -> rusqlite::Result<Option<T>> {
+        let mut statement = self.connection.prepare_cached(select)?;
+        let mut rows = statement.query(values)?;
+        while let Some(row) = rows.next()? {
+            let last = ((row.get(0)?, row.get(1)?), read_u64_column(row, 2)?);
+            let mut block = IndexBlock { last, content: row.get(3)?, digest: EventDigest::EMPTY };
+            block.digest = match EventDigest::unpack(blob_column(row, 4), last.1) {
+                Some(digest) => digest,
+                None => summarize_entries(&self.block_entries(&block)?),
+            };
+            if let Break(found) = visit(block)? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns a block's entries. If they are damaged, returns one entry that reads as a damaged event.
+    pub(super) fn block_entries(&self, block: &IndexBlock) -> rusqlite::Result<Vec<IndexEntry>> {
+        let mut select = self.connection.prepare_cached("SELECT places FROM block_content WHERE id = ?1")?;
+        let places =
+            select.query_row([block.content], |row| Ok(unpack(blob_column(row, 0), block.last.1))).optional()?;
+        Ok(places.flatten().unwrap_or_else(|| {
+            self.has_met_damage.set(true);
+            let (placement, arrival) = block.last;
+            vec![IndexEntry { placement, arrival, is_sequenced: true, time_ms: UNKNOWN_TIME, ..IndexEntry::default() }]
+        }))
+    }
+
+    /// Deletes a block, and returns its entries.
+    pub(super) fn take_block(&self, session: u64, block: &IndexBlock) -> rusqlite::Result<Vec<IndexEntry>> {
+        let places = self.block_entries(block)?;
+        let ((epoch, seq), arrival) = block.last;
+        let delete = "DELETE FROM block WHERE session = ?1 AND epoch = ?2 AND seq = ?3 AND arrival = ?4";
+        self.connection.prepare_cached(delete)?.execute([session.cast_signed(), epoch, seq, arrival.cast_signed()])?;
+        self.connection.prepare_cached("DELETE FROM block_content WHERE id = ?1")?.execute([block.content])?;
+        Ok(places)
+    }
+
+    /// Stores sorted entries, in whose range the session has no block.
+    pub(super) fn put_blocks(&self, session: u64, places: &[IndexEntry]) -> rusqlite::Result<()> {
+        if places.is_empty() {
+            return Ok(());
+        }
+        for part in places.chunks(places.len().div_ceil(places.len().div_ceil(BLOCK_EVENTS))) {
+            let ((epoch, seq), arrival) = part[part.len() - 1].key();
+            let mut insert = self.connection.prepare_cached("INSERT INTO block_content VALUES (NULL, ?1)")?;
+            let content = insert.insert([pack(part, arrival)])?;
+            let digest = summarize_entries(part).pack(arrival);
+            let values = params![session.cast_signed(), epoch, seq, arrival.cast_signed(), content, digest];
+            self.connection.prepare_cached("REPLACE INTO block VALUES (?1, ?2, ?3, ?4, ?5, ?6)")?.execute(values)?;
+        }
+        Ok(())
+    }
+
+    /// Adds entries to a session's blocks. Returns how many entries it wrote, including those that it rewrote.
+    pub(super) fn merge_index_entries(
+        &self,
+        session: &StoredSession,
+        mut places: Vec<IndexEntry>,
+    ) -> rusqlite::Result<usize> {
+        let (session, is_disordered) = (session.id, session.is_disordered);
+        places.sort_by_key(IndexEntry::key);
+        let (mut rest, mut written) = (&places[..], 0);
+        while let Some(first) = rest.first() {
+            let mut block = self.first_block(session, ScanOrder::Before(is_disordered.then(|| first.key())))?;
+            let end = block.as_ref().map(|block| block.last).filter(|last| *last >= first.key());
+            block.take_if(|block| end.is_none() && block.digest.event_count() >= SMALL_BLOCK_EVENTS);
+            let mut merged = block.map(|block| self.take_block(session, &block)).transpose()?.unwrap_or_default();
+            let count = rest.partition_point(|place| end.is_none_or(|end| place.key() <= end));
+            merged.extend_from_slice(&rest[..count]);
+            merged.sort_by_key(IndexEntry::key);
+            self.put_blocks(session, &merged)?;
+            written += merged.len();
+            rest = &rest[count..];
+        }
+        Ok(written)
+    }
+}
+
+fn summarize_entries(places: &[IndexEntry]) -> EventDigest {
+    let mut digest = EventDigest::EMPTY;
+    places.iter().for_each(|place| digest.add(place.arrival, place.time_ms, place.label));
+    digest
+}
+
+fn pack(places: &[IndexEntry], key: u64) -> Vec<u8> {
+    let (mut writer, mut previous) =
+        (BlobWriter::with_capacity(2 * ENTRY_BYTES_MIN * places.len()), IndexEntry::default());
+    for place in places {
+        writer.write_varint(u64::from(place.label) << 1 | u64::from(place.is_sequenced));
+        writer.write_delta(place.placement.0, previous.placement.0);
+        writer.write_delta(place.placement.1, previous.placement.1);
+        writer.write_delta(place.arrival.cast_signed(), previous.arrival.cast_signed());
+        writer.write_delta(place.time_ms, previous.time_ms);
+        writer.write_bytes(&place.identity.to_le_bytes());
+        previous = *place;
+    }
+    writer.finish(key)
+}
+
+fn unpack(blob: &[u8], key: u64) -> Option<Vec<IndexEntry>> {
+    let (mut reader, mut place) = (BlobReader::new(blob, key)?, IndexEntry::default());
+    let mut places = Vec::with_capacity(blob.len() / ENTRY_BYTES_MIN);
+    while !reader.remaining().is_empty() {
+        let flagged = reader.read_varint()?;
+        place = IndexEntry {
+            label: (flagged >> 1).try_into().ok()?,
+            is_sequenced: flagged & 1 == 1,
+            placement: (reader.read_delta(place.placement.0)?, reader.read_delta(place.placement.1)?),
+            arrival: reader.read_delta(place.arrival.cast_signed())?.cast_unsigned(),
+            time_ms: reader.read_delta(place.time_ms)?,
+            identity: i64::from_le_bytes(reader.read_bytes()?),
+        };
+        places.push(place);
+    }
+    Some(places)
+}

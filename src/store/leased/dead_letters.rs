@@ -1,0 +1,116 @@
+//! Counts a store's dead letters, and deletes those that were acknowledged late or exceed the limit.
+
+use std::collections::BinaryHeap;
+
+use tokio_postgres::Row;
+
+use super::changes::ChangeKind;
+use super::connection::{SqlCell, StoreConnection, cells};
+use crate::store::backend::{DeadLetterCount, ack_matches_dead_letter};
+use crate::store::decode::RowReader;
+use crate::store::error::SqlResult;
+
+/// The numbers of dead letters. A transaction changes a copy, which replaces the original after the commit.
+#[derive(Debug, Clone)]
+pub(super) struct DeadLetterTally {
+    count: DeadLetterCount,
+    max: u64,
+    last_evicted: String,
+}
+
+impl DeadLetterTally {
+    pub(super) fn load(connection: &mut StoreConnection, max: u64) -> SqlResult<Self> {
+        let held = "SELECT sum(letters)::bigint AS value FROM delivery_dead_letter_count WHERE store = $1";
+        let held = connection.query_value(held, Vec::new())?.unwrap_or(0);
+        Ok(Self { count: DeadLetterCount { held, ..DeadLetterCount::default() }, max, last_evicted: String::new() })
+    }
+
+    pub(super) const fn count(&self) -> DeadLetterCount {
+        self.count
+    }
+
+    pub(super) fn last_evicted_session(&self) -> &str {
+        &self.last_evicted
+    }
+
+    /// Handles the rows that a statement of `kind` has returned.
+    pub(super) fn record(&mut self, connection: &mut StoreConnection, kind: ChangeKind, rows: &[Row]) -> SqlResult<()> {
+        match kind {
+            ChangeKind::SaveDeadLetter => self.count.held += rows.len() as u64,
+            ChangeKind::DropDeadLetter => self.count.held = self.count.held.saturating_sub(rows.len() as u64),
+            ChangeKind::AcknowledgeDeadLetters => {
+                let mut ids = Vec::new();
+                for row in rows {
+                    if ack_matches_dead_letter(row.bytes("payload")?, row.optional_number("sequence")?) {
+                        ids.push(cells![row.bytes("id")?]);
+                    }
+                }
+                let deleted = delete(connection, &ids)?;
+                self.count.held = self.count.held.saturating_sub(deleted);
+                self.count.acknowledged += deleted;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Deletes the dead letters above the limit, always the oldest of the session that has the most.
+    pub(super) fn evict(&mut self, connection: &mut StoreConnection) -> SqlResult<()> {
+        let excess = self.count.held.saturating_sub(self.max);
+        if excess == 0 {
+            return Ok(());
+        }
+        let largest = "SELECT * FROM delivery_dead_letter_count WHERE store = $1 ORDER BY letters DESC LIMIT $2";
+        let owners = connection.run(largest, cells![excess])?;
+        let counts: Vec<u64> = owners.iter().map(|owner| owner.number("letters")).collect::<SqlResult<_>>()?;
+        let mut quotas = Vec::new();
+        for (owner, quota) in owners.iter().zip(eviction_quotas(&counts, excess)).filter(|(_, quota)| *quota > 0) {
+            quotas.push(cells![owner.bytes("session")?, owner.bytes("tenant")?, quota]);
+            self.last_evicted = owner.text("session")?;
+        }
+        let oldest = "DELETE FROM delivery_dead_letter WHERE ctid = ANY (ARRAY (
+                          SELECT found FROM unnest($2, $3, $4) e (session, tenant, quota), LATERAL (
+                              SELECT ctid AS found FROM delivery_dead_letter t
+                              WHERE t.session = e.session AND t.store = $1 AND coalesce(t.tenant, '') = e.tenant
+                              ORDER BY id LIMIT e.quota
+                          ) oldest
+                      )) RETURNING store";
+        let deleted = connection.run_for_rows(oldest, &quotas)?.len() as u64;
+        self.count.held -= deleted;
+        self.count.evictions += deleted;
+        Ok(())
+    }
+}
+
+/// Returns how many dead letters each session loses if `excess` are taken, one at a time, from whichever has the most.
+fn eviction_quotas(counts: &[u64], excess: u64) -> Vec<u64> {
+    let mut quotas = vec![0; counts.len()];
+    let mut remaining: BinaryHeap<(u64, usize)> = counts.iter().copied().zip(0..).collect();
+    for _ in 0..excess {
+        let Some((count @ 1.., index)) = remaining.pop() else { break };
+        quotas[index] += 1;
+        remaining.push((count - 1, index));
+    }
+    quotas
+}
+
+/// Deletes dead letters by id, and returns how many there were.
+pub(super) fn delete(connection: &mut StoreConnection, ids: &[Vec<SqlCell<'_>>]) -> SqlResult<u64> {
+    let mut deleted = 0;
+    for statement in ChangeKind::DropDeadLetter.statements() {
+        deleted += connection.run_for_rows(&statement, ids)?.len() as u64;
+    }
+    Ok(deleted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_levels_the_largest_sessions() {
+        assert_eq!(eviction_quotas(&[10, 7, 2], 3), [3, 0, 0]);
+        assert_eq!(eviction_quotas(&[10, 7, 2], 7), [5, 2, 0]);
+        assert_eq!(eviction_quotas(&[2, 1], 9), [2, 1]);
+    }
+}

@@ -1,0 +1,172 @@
+//! NATS loses records from the middle of the stream, and the relay announces the loss.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use crate::cursors::client::{CursorMessage, CursorStream, replay_result};
+use crate::nats::{Nats, session_subject, start_clustered_relay};
+use crate::support::{Relay, Sse, Ws, wait_until};
+use crate::{events, is_ready, large_events, replay, resume_after_param};
+
+/// Starts NATS with a stream that, unlike one created by a relay, allows deleting records.
+fn start_nats_allowing_deletes() -> Nats {
+    let nats = Nats::start();
+    let day_ns = 86_400_000_000_000_u64;
+    let config = json!({ "name": "AEP_aep", "subjects": ["aep.aep.log.>"], "max_bytes": 256 << 20, "max_age": day_ns });
+    nats.request("$JS.API.STREAM.CREATE.AEP_aep", &config.to_string());
+    nats
+}
+
+/// Publishes events of the session `s`, and returns the NATS message that holds them.
+fn publish_record(nats: &Nats, relay: &Relay, events: &[String]) -> Value {
+    relay.publish(events);
+    nats.request("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": session_subject("s") }).to_string())["message"]
+        .take()
+}
+
+fn delete_record(nats: &Nats, message: &Value) {
+    nats.request("$JS.API.STREAM.MSG.DELETE.AEP_aep", &json!({ "seq": message["seq"], "no_erase": true }).to_string());
+}
+
+fn exhausted_notice_and_events(sent: &[String], first: usize) -> Vec<String> {
+    [&[format!("replay-exhausted s 0:{first}")], &sent[first..]].concat()
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn record_lost_from_history_is_announced_unless_memory_has_it() {
+    let nats = start_nats_allowing_deletes();
+    let (large, small, sent) =
+        (nats.start_relay(), start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..9));
+    large.publish(&sent[..3]);
+    let lost = publish_record(&nats, &small, &sent[3..6]);
+    assert_eq!(replay(&large, "all"), sent[..6]);
+    large.publish(&sent[6..]);
+    delete_record(&nats, &lost);
+    for relay in [&small, &nats.start_relay()] {
+        assert_eq!(replay(relay, &resume_after_param(&["s"], 0)), exhausted_notice_and_events(&sent, 6));
+        assert_eq!(replay(relay, &resume_after_param(&["s"], 5)), sent[6..]);
+        assert!(relay.metric("cluster_gaps", "") > 0);
+    }
+    assert_eq!(replay(&large, &resume_after_param(&["s"], 0)), sent[1..]);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn loss_of_the_newest_record_of_a_session_is_announced() {
+    let nats = start_nats_allowing_deletes();
+    let (small, sent) = (start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..7));
+    small.publish(&sent[..3]);
+    let lost = publish_record(&nats, &small, &sent[3..6]);
+    small.publish(&events("other", 0..1));
+    delete_record(&nats, &lost);
+    assert_eq!(replay(&small, &resume_after_param(&["s"], 0)), exhausted_notice_and_events(&sent[..6], 5));
+    // This relay never read the lost record, so only the session's next event shows that the session is affected.
+    let late = nats.start_relay();
+    assert_eq!(replay(&late, &resume_after_param(&["s"], 0)), sent[1..3]);
+    let mut consumer = Sse::subscribe(&late, &[("from", &resume_after_param(&["s"], 0))]);
+    consumer.expect(&sent[1..3]);
+    late.publish(&sent[6..]);
+    assert_eq!(consumer.next_comment(), "replay-exhausted s 0:6");
+    consumer.expect(&sent[6..]);
+    assert_eq!(replay(&late, &resume_after_param(&["s"], 0)), exhausted_notice_and_events(&sent, 6));
+}
+
+/// A diverged replica lacks a record although its sequence numbers are consecutive. Here that is record 2 of `ff`.
+#[test]
+#[ignore = "needs nats-server"]
+fn record_lost_without_a_skipped_sequence_number_is_announced() {
+    // The next record reveals the loss by its number, or by its link if another relay wrote it.
+    for next in ["ff 3 3", "ee 1 1 9:ff:2"] {
+        let nats = Nats::start();
+        let (relay, sent) = (nats.start_relay(), events("s", 0..4));
+        let mut consumer = Ws::connect_consumer(&relay, "{}");
+        let first = publish_record(&nats, &relay, &sent[..1]);
+        let text = String::from_utf8(STANDARD.decode(first["data"].as_str().unwrap()).unwrap()).unwrap();
+        let id = text.split(' ').collect::<Vec<_>>()[2..4].join(":");
+        nats.request(&session_subject("s"), &format!("aep-cluster 1 ff 1 1 {}:{id}\n{}\n", first["seq"], sent[1]));
+        consumer.expect(&sent[..2]);
+        nats.request(&session_subject("s"), &format!("aep-cluster 1 {next}\n{}\n", sent[3]));
+        assert_eq!(consumer.read_json()["type"], "closing");
+        wait_until("the relay recovers", || relay.metric("cluster_gaps", "") == 1 && is_ready(&relay));
+        assert_eq!(replay(&relay, &resume_after_param(&["s"], 1)), exhausted_notice_and_events(&sent, 3));
+        assert_eq!(relay.get("/questions").json()["incomplete"], true, "the record may have held a question");
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn positions_skipped_by_the_emitter_and_records_without_links_are_not_a_loss() {
+    let nats = Nats::start();
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
+    let sent: Vec<_> = events("s", 0..40).into_iter().step_by(10).collect();
+    relay.publish(&sent[..1]);
+    nats.request(&session_subject("s"), &format!("aep-cluster 1 ff 7 7\n{}\n", sent[1]));
+    sent[2..].chunks(1).for_each(|event| relay.publish(event));
+    assert_eq!(replay(&relay, &resume_after_param(&["s"], 0)), sent[1..]);
+    assert_eq!(relay.metric("cluster_gaps", ""), 0);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
+    // The session has parts of seven events, so these are at the end, at the start and in the middle of one.
+    for lost in [13, 14, 16] {
+        let nats = start_nats_allowing_deletes();
+        let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+        let (sent, cursor) = (large_events("s", 0..30, 20_000), CursorStream::open_at_now(&relay, "{}").cursor);
+        let records: Vec<_> = sent.chunks(1).map(|event| publish_record(&nats, &relay, event)).collect();
+        delete_record(&nats, &records[lost]);
+        for from in ["all", &resume_after_param(&["s"], 0)] {
+            assert!(replay(&relay, from).ends_with(&exhausted_notice_and_events(&sent, lost + 1)), "{lost} {from}");
+        }
+        let others = [&sent[..lost], &sent[lost + 1..]].concat();
+        for filter in ["{}", r#"{"session":"s"}"#] {
+            let mut stream = CursorStream::resume(&relay, filter, &cursor);
+            let (mut events, mut gaps) = (Vec::new(), Vec::new());
+            loop {
+                match stream.next_message().unwrap() {
+                    CursorMessage::Event(event) => events.push(event),
+                    CursorMessage::Notice(name, _) if name == "gap" => gaps.push(events.len()),
+                    CursorMessage::Live => break,
+                    _ => {}
+                }
+            }
+            assert!(events == others && matches!(gaps[..], [at] if at <= lost), "{lost} {filter}: {gaps:?}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn purging_one_session_leaves_another_that_skips_positions_readable() {
+    let nats = Nats::start();
+    let (first, kept) = (nats.start_relay(), events("kept", 0..40).into_iter().step_by(10).collect::<Vec<_>>());
+    first.publish(&kept);
+    first.publish(&events("s", 0..3));
+    drop(first);
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
+    let relay = nats.start_relay();
+    assert_eq!(replay(&relay, "all"), kept);
+    assert_eq!(CursorStream::resume(&relay, "{}", "start").read_replay(), replay_result(&[], &kept));
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_lost_record_is_counted_once_and_costs_other_sessions_no_extra_read() {
+    for lost in [1, 2] {
+        let nats = start_nats_allowing_deletes();
+        let (relay, sent) = (start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..3));
+        let publish_others = |seq| (0..50).for_each(|name| relay.publish(&events(&name.to_string(), seq..seq + 1)));
+        publish_others(0);
+        let records: Vec<_> = sent.chunks(1).map(|event| publish_record(&nats, &relay, event)).collect();
+        publish_others(1);
+        delete_record(&nats, &records[lost]);
+        let (answer, expected) = (replay(&relay, "all"), exhausted_notice_and_events(&sent, lost + 1));
+        assert_eq!(answer[..expected.len()], expected);
+        assert_eq!(answer.len(), expected.len() + 100);
+        assert_eq!(relay.metric("cluster_gaps", ""), 1);
+        assert!(relay.metric("cluster_cold_reads", "") <= 2);
+    }
+}

@@ -1,0 +1,91 @@
+//! The rate limit of a connection: 300 frames at once and 150 a second, here 20 and one (contract §6).
+
+use serde_json::{Value, json};
+
+use crate::server::{
+    Account, DeviceConnection, Server, call_frame, expect_no_pending_frames, new_device_id, with_member,
+};
+use crate::support::{frame_bytes, opcode};
+
+const BURST: u64 = 20;
+const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+fn rate_limited_server() -> Server {
+    Server::start(|options| {
+        options.env("AEP_DEVICE_BURST", BURST).env("AEP_DEVICE_RATE", 1);
+    })
+}
+
+/// A phone without a desktop: the relay answers each call that gets through.
+fn phone_without_desktop(ann: &Account<'_>) -> DeviceConnection {
+    ann.connect_new_phone(&new_device_id())
+}
+
+/// Sends the frames at once.
+fn send_all(route: &mut DeviceConnection, frames: impl Iterator<Item = String>) {
+    route.send(frames.flat_map(|frame| frame_bytes(true, opcode::TEXT, frame.as_bytes())).collect::<Vec<u8>>());
+}
+
+#[test]
+fn rate_limited_calls_get_errors_until_the_error_budget_is_spent() {
+    let server = rate_limited_server();
+    let mut phone = phone_without_desktop(&server.create_account("ann"));
+    send_all(&mut phone, (0..500).map(|id| with_member(call_frame(id), "traceparent", TRACE).to_string()));
+    // The registration took a token, and a second may have gone by.
+    let mut told: Vec<(u64, i64)> = Vec::new();
+    let mut answered = |answer: &Value| {
+        let error = &answer["error"];
+        assert_eq!(error["retryable"], true, "{answer}");
+        told.push((answer["id"].as_u64().unwrap(), error["code"].as_i64().unwrap()));
+    };
+    (1..2 * BURST).for_each(|_| answered(&phone.read_json()));
+    // Frames get through again after a while; until then a ping shows that nothing was said.
+    'passes: loop {
+        phone.send_text(r#"{"type":"heartbeat"}"#);
+        phone.send_frame(true, opcode::PING, b"");
+        loop {
+            let frame = phone.recv();
+            match frame.opcode {
+                opcode::PONG => break,
+                _ if frame.payload == br#"{"type":"pong"}"# => break 'passes,
+                _ => answered(&serde_json::from_slice(&frame.payload).unwrap()),
+            }
+        }
+    }
+    told.sort_unstable();
+    let (passed, dropped): (Vec<_>, Vec<_>) = told.iter().partition(|(_, code)| *code == -32010);
+    assert!(dropped.iter().all(|(_, code)| *code == -32028), "{told:?}");
+    assert!((BURST - 1..=BURST + 2).contains(&(passed.len() as u64)), "{told:?}");
+    assert!((BURST..=BURST + 2).contains(&(dropped.len() as u64)), "{told:?}");
+    assert!(told.iter().map(|(id, _)| *id).eq(0..told.len() as u64), "the first ones: {told:?}");
+}
+
+#[test]
+fn only_dropped_calls_with_an_id_and_a_valid_traceparent_get_an_error() {
+    let server = rate_limited_server();
+    let mut phone = phone_without_desktop(&server.create_account("ann"));
+    let heartbeat = || json!({"type": "heartbeat"}).to_string();
+    let dropped = [
+        "no object".to_owned(),
+        json!({"type": "event", "eventType": "device-status", "traceparent": TRACE}).to_string(),
+        call_frame("no traceparent").to_string(),
+        with_member(call_frame("no valid one"), "traceparent", &TRACE[1..]).to_string(),
+        with_member(call_frame("all zero"), "traceparent", "00-00000000000000000000000000000000-00f067aa0ba902b7-01")
+            .to_string(),
+        with_member(call_frame(Value::Null), "traceparent", TRACE).to_string(),
+        with_member(call_frame("told"), "traceparent", TRACE).to_string(),
+    ];
+    send_all(&mut phone, (0..BURST + 2).map(|_| heartbeat()).chain(dropped));
+    let answer = std::iter::repeat_with(|| phone.read_json()).find(|answer| answer["type"] != "pong").unwrap();
+    assert_eq!((&answer["id"], &answer["error"]["code"]), (&json!("told"), &json!(-32028)), "{answer}");
+}
+
+#[test]
+fn a_rate_limited_connection_does_not_affect_the_accounts_other_connections() {
+    let server = rate_limited_server();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let [mut loud, mut other] = [ann.connect_new_phone(&desktop.id), ann.connect_new_phone(&desktop.id)];
+    send_all(&mut loud, (0..10_000).map(|_| json!({"type": "unknown"}).to_string()));
+    expect_no_pending_frames(&mut other, &mut desktop);
+}

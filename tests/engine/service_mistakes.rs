@@ -1,0 +1,84 @@
+//! What a service may easily get wrong: each of these either works, or says what is the matter.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use aep_relay::ops::metrics::Format;
+
+use crate::harness::{client_frame, start, start_with, wait_until};
+use crate::service::Settings;
+use crate::subprocess;
+
+const TEXT: u8 = 0x81;
+
+#[test]
+fn resume_called_before_parking_cancels_the_park() {
+    let server = start(1);
+    let mut client = server.open_websocket();
+    let messages = ["resume and park", "next", "resume and park, again", "park", "last"];
+    client.send(messages.map(|message| client_frame(TEXT, message.as_bytes())).concat());
+    for message in messages {
+        assert_eq!(client.read_frame(), (TEXT, message.as_bytes().to_vec()));
+    }
+}
+
+#[test]
+fn run_from_an_earlier_iteration_is_rejected_as_stale() {
+    let server = start(1);
+    let mut client = server.open_websocket();
+    client.send_frame(TEXT, b"keep");
+    assert_eq!(client.read_frame(), (TEXT, b"keep".to_vec()));
+    client.send_frame(TEXT, b"use what was kept");
+    assert_eq!(client.read_frame(), (TEXT, b"Some(Stale)".to_vec()));
+}
+
+#[test]
+fn push_before_the_stream_opens_returns_not_open() {
+    let server = start(1);
+    let mut client = server.connect();
+    client.send("GET /early HTTP/1.1\r\nHost: x\r\n\r\n");
+    assert_eq!(client.read_response(), (200, b"NotOpen".to_vec()));
+}
+
+#[test]
+fn core_runs_another_iteration_without_sleeping_after_an_overflow() {
+    let mut settings = Settings::default();
+    let server = start_with(1, |limits, changed| {
+        limits.delivery_bytes_max = 256 << 10;
+        limits.backlog_bytes_max = 4 << 20;
+        limits.write_queue_bytes_max = 1 << 30;
+        settings = changed.clone();
+    });
+    // One alone: without it nothing is left to be behind with, for which the core would look again by itself.
+    let _stalled = server.open_event_stream();
+    let mut publisher = server.connect();
+    let filler = "x".repeat(100_000);
+    // Each is published to a core that sleeps, so that nothing but the overflow keeps it awake behind the last.
+    let sleeps = || {
+        server.metrics.exposition(Format::Text).contains(&format!("turn_seconds_count {}\n", server.iteration_count()))
+    };
+    while server.disconnect_count() == 0 {
+        publisher.publish(&filler);
+        wait_until("the core sleeps", sleeps);
+    }
+    let turn = || settings.turn_after_overflow.load(Ordering::Relaxed);
+    wait_until("a turn", || turn() > 0);
+    // The next thing that would wake the core is half a second away.
+    assert!(turn() < 250, "{} ms", turn());
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
+fn unanswered_request_of_a_quiescent_service_panics_during_the_drain() {
+    subprocess::expect_failure("a quiescent service has an unanswered request", drain_with_unanswered_request);
+}
+
+fn drain_with_unanswered_request() {
+    let mut server = start_with(2, |limits, _| limits.drain_time = Duration::from_secs(2));
+    let request = "GET /forgotten HTTP/1.1\r\nHost: x\r\n\r\n";
+    let mut client = server.connect();
+    client.send(request);
+    server.wait_until("it is asked", |core| core.bytes_in.value(), |bytes| bytes == request.len() as u64);
+    server.stop();
+    server.join();
+}

@@ -1,0 +1,254 @@
+//! A wall clock that is set while the relay runs (field report F27): nothing ends early, nothing lives on, nothing
+//! freezes.
+//!
+//! The real binary runs under `libfaketime`, which fakes the wall clock and leaves the monotonic one alone, as an
+//! administrator or a time daemon would. The relay's log lines carry the wall clock, so every step waits until a line
+//! shows it: a preload that did not reach the process fails its test. One core serves everything here, so whoever has
+//! an answer from behind a step knows that every deadline which the step might have ended has been looked at.
+
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
+
+use crate::support::clock::FakeClock;
+use crate::support::*;
+
+/// The steps, as distances from the real time in seconds: an hour forward, then two back.
+const STEPS: [i64; 2] = [3600, -3600];
+/// Half of the smallest step: the faked time is nearer to what was set than to anything else.
+const TOLERANCE: Duration = Duration::from_secs(1800);
+
+impl FakeClock {
+    /// A relay on one core that runs by this clock.
+    #[track_caller]
+    fn start_relay(&self, configure: impl FnOnce(&mut Options)) -> Relay {
+        let relay = Relay::start(|options| {
+            configure(self.apply_to(options).env("AEP_CORES", 1).env("AEP_LOG", "aep_relay::engine=debug"));
+        });
+        wait_for_clock_offset(&relay, 0);
+        relay
+    }
+
+    /// Sets the clock, and waits until the relay has seen it.
+    #[track_caller]
+    fn jump_to_offset(&self, relay: &Relay, offset: i64) {
+        self.set(offset);
+        wait_for_clock_offset(relay, offset);
+    }
+}
+
+/// Requests until the line that the end of a connection is logged with shows this distance from the real time.
+#[track_caller]
+fn wait_for_clock_offset(relay: &Relay, offset: i64) {
+    wait_until("the log shows the time that was set", || {
+        assert_eq!(relay.get("/healthz").status, 200);
+        let log = relay.stderr();
+        let stamp = log.lines().rev().find(|line| line.contains("connection closed"));
+        stamp.and_then(|line| line.split(' ').next()).is_some_and(|stamp| is_now_with_offset(stamp, offset))
+    });
+}
+
+/// Whether an RFC 3339 time is the present with this distance.
+fn is_now_with_offset(stamp: &str, offset: i64) -> bool {
+    let Ok(shown) = humantime::parse_rfc3339(stamp) else { return false };
+    let distance = Duration::from_secs(offset.unsigned_abs());
+    let real = SystemTime::now();
+    let expected = if offset < 0 { real - distance } else { real + distance };
+    let error = shown.duration_since(expected).unwrap_or_else(|earlier| earlier.duration());
+    error < TOLERANCE
+}
+
+/// A request that asks whether to send its body, and has been told to.
+#[track_caller]
+fn begin_upload(relay: &Relay, length: usize) -> Http {
+    let mut http = Http::connect(relay);
+    http.send(format!(
+        "POST /events HTTP/1.1\r\nHost: r\r\nAuthorization: Bearer {}\r\nContent-Type: application/json\r\n\
+         Content-Length: {length}\r\nExpect: 100-continue\r\n\r\n",
+        relay.token().unwrap()
+    ));
+    assert_eq!(http.read_response_head().status, 100);
+    http
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
+    let clock = FakeClock::new();
+    let mut relay = clock.start_relay(|options| {
+        options.token("sesame").env("AEP_HEARTBEAT", 1);
+        for name in ["AEP_HEAD_TIME", "AEP_BODY_TIME", "AEP_IDLE_TIME", "AEP_HELLO_TIME"] {
+            options.env(name, 600);
+        }
+    });
+
+    // Claims the session, which its own subscription tells.
+    let capabilities = r#"{"control":{"accepts":["control.cancel"]}}"#;
+    let mut agent = Ws::connect_with_capabilities(&relay, "both", "coder", capabilities);
+    agent.subscribe("own", r#""filter":{"type":"run.started"}"#);
+    let first = event("s", 1).build();
+    agent.send_text(&first);
+    agent.expect(&[&first]);
+
+    let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"type":"run.started"}"#)]);
+    let mut watcher = Ws::connect_as(&relay, "consumer", "watcher");
+    watcher.subscribe("all", "");
+    let mut idle = Http::connect(&relay);
+    idle.expect_alive();
+    let mut head = Http::connect(&relay);
+    head.send("GET /healthz HTTP/1.1\r\n");
+    let last = event("s", 100).build();
+    let mut body = begin_upload(&relay, last.len());
+    body.send(&last[..10]);
+    let mut unready = Ws::connect(&relay);
+
+    let mut missed = Vec::new();
+    let mut seq = 1;
+    for offset in STEPS {
+        clock.jump_to_offset(&relay, offset);
+        for _ in 0..3 {
+            seq += 1;
+            let sent = event("s", seq).build();
+            relay.publish(&[&sent]);
+            stream.expect(&[&sent]);
+            watcher.expect(&[&sent]);
+            agent.expect(&[&sent]);
+            missed.push(sent);
+        }
+        for _ in 0..2 {
+            assert_eq!(stream.next(), Some(Message::Comment("ping".to_owned())), "a heartbeat in silence");
+        }
+        // There and back: the command, and what the agent says to it.
+        let command = command("control.cancel", "s").build();
+        watcher.send_text(&command);
+        agent.expect(&[&command]);
+        watcher.expect(&[&command]);
+        let cause: Value = serde_json::from_str::<Value>(&command).unwrap()["id"].clone();
+        let reply = event_without_seq("attention.routed", "s").field("cause", &cause.to_string()).build();
+        agent.send_text(&reply);
+        watcher.expect(&[&reply]);
+        for ws in [&mut agent, &mut watcher] {
+            ws.sync_with_ping();
+        }
+        head.send(format!("X-Step: {offset}\r\n"));
+    }
+
+    // What has been waiting all the time is taken up.
+    idle.expect_alive();
+    head.send("Host: r\r\n\r\n");
+    assert_eq!(head.read_response().status, 200);
+    body.send(&last[10..]);
+    body.read_response().expect(202, r#"{"accepted":1}"#);
+    stream.expect(&[&last]);
+    watcher.expect(&[&last]);
+    agent.expect(&[&last]);
+    unready.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
+    assert_eq!(unready.read_json()["type"], "hello");
+
+    // A resume from before the steps misses nothing and repeats nothing.
+    missed.push(last);
+    let from = json!([{"session": "s", "epoch": 0, "seq": 1}]).to_string();
+    let filter = r#"{"type":"run.started"}"#;
+    let resumed = Sse::replay(&relay, &[("from", &from), ("filter", filter)]);
+    assert_eq!(resumed.iter().map(Message::data).collect::<Vec<_>>(), missed);
+
+    // The clock stands an hour behind: the drain does not wait for it.
+    relay.signal("TERM");
+    assert_eq!(stream.next_comment(), "shutting-down");
+    stream.remaining_messages();
+    assert_eq!(watcher.read_json()["type"], "closing");
+    watcher.expect_close(1001);
+    drop((agent, unready));
+    assert_eq!(relay.exit_status().code(), Some(0));
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn timeouts_still_fire_after_a_clock_jump() {
+    let clock = FakeClock::new();
+    let relay = clock.start_relay(|options| {
+        options.token("sesame");
+        for name in ["AEP_HEAD_TIME", "AEP_BODY_TIME", "AEP_IDLE_TIME", "AEP_HELLO_TIME"] {
+            options.env(name, 2);
+        }
+    });
+    for offset in STEPS {
+        let mut idle = Http::connect(&relay);
+        idle.expect_alive();
+        let mut body = begin_upload(&relay, 100);
+        let mut unready = Ws::connect(&relay);
+        let mut head = Http::connect(&relay);
+        head.send("GET /healthz HTTP/1.1\r\n");
+        clock.jump_to_offset(&relay, offset);
+        head.read_response().expect_error(408, "timeout");
+        body.read_response().expect_error(408, "timeout");
+        idle.expect_clean_close();
+        unready.expect_error("hello-required");
+        unready.expect_close(1008);
+    }
+}
+
+/// The smallest queue there is, and bursts far over it: publishers wait, in real time, for readers that read.
+#[test]
+#[ignore = "needs libfaketime"]
+fn backpressure_keeps_working_across_clock_jumps() {
+    const EVENTS: u64 = 1500;
+    let clock = FakeClock::new();
+    let relay = clock.start_relay(|options| {
+        options.env("AEP_MAX_BODY", 4 << 10);
+    });
+    let mut flock = ConsumerPool::new();
+    flock.add_streams(&relay, 10, &[]);
+    flock.add_websockets(&relay, 10, "{}");
+    let text = "x".repeat(850);
+    let sent: Vec<String> =
+        (1..=EVENTS).map(|seq| event("s", seq).data(&json!({ "text": text }).to_string()).build()).collect();
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            for (part, offset) in sent.chunks(sent.len() / 3).zip([0].into_iter().chain(STEPS)) {
+                clock.jump_to_offset(&relay, offset);
+                part.chunks(3).for_each(|batch| relay.publish(batch));
+            }
+        });
+        let mut next = vec![0; flock.len()];
+        flock.read_until_goal(flock.len() * sent.len(), |member, piece| {
+            assert_ne!(piece, ReceivedUnit::End, "consumer {member} was cut");
+            for event in piece.events() {
+                assert_eq!(Some(event), sent.get(next[member]).map(String::as_bytes), "consumer {member}, in order");
+                next[member] += 1;
+            }
+            piece.events().count()
+        });
+    });
+    assert_eq!(relay.metric("slow_consumers", ""), 0);
+}
+
+/// What nobody acknowledges is tried again and given up by the clock that does not jump.
+#[test]
+#[ignore = "needs libfaketime"]
+fn deliveries_are_dead_lettered_on_time_despite_clock_jumps() {
+    let clock = FakeClock::new();
+    let relay = clock.start_relay(|options| {
+        options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", scratch_path("clock-data").display());
+    });
+    let _stream = Sse::open(&relay, "/aep/events");
+    let post = |id: &str, kind: &str, payload: Value, ack_timeout_ms: u64| {
+        let event = json!({
+            "aep_version": "0.1", "id": id, "type": kind, "source": "test", "created_at": "2026-01-01T00:00:00Z",
+            "payload": payload, "delivery": {"retry": {"max_attempts": 1, "ack_timeout_ms": ack_timeout_ms}},
+        });
+        let fields = [("Content-Type", "application/json")];
+        let response = relay.request("POST", "/aep/events", &fields, event.to_string().as_bytes());
+        assert_eq!(response.status, 202, "{}", response.text());
+    };
+    post("wants", "subscription.requested", json!({"types": "task.*", "delivery_mode": "at_least_once"}), 0);
+    post("patient", "task.submitted", json!({}), 1_000_000);
+    for (offset, given_up) in STEPS.into_iter().zip(1_u64..) {
+        clock.jump_to_offset(&relay, offset);
+        post(&format!("hasty-{given_up}"), "task.submitted", json!({}), 10);
+        wait_until("the hasty one is given up", || relay.get("/aep/api/stats").json()["deadLettered"] == given_up);
+        let pending = relay.get("/aep/api/pending").json();
+        assert_eq!((&pending["pending"], &pending["records"][0]["event_id"]), (&json!(1), &json!("patient")));
+    }
+}

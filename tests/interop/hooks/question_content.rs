@@ -1,0 +1,161 @@
+//! What a question shows: identifiers, the warning about masks, the command by itself and the choices' descriptions.
+
+use super::*;
+
+const WARNING: &str = "Warning: part of this request is masked.";
+
+/// Returns the payload of the question that a hook asks.
+#[track_caller]
+fn question_payload(setup: &HookFixture, input: &Value, flags: &[&str]) -> Value {
+    let (waiting, mut question) = setup.ask_question(input, &[flags, &["--wait=0"]].concat());
+    waiting.finish();
+    question["data"].take()
+}
+
+fn mask_warning(data: &Value) -> Option<&str> {
+    data["prompt"].as_str().unwrap().lines().last().filter(|line| line.starts_with("Warning: "))
+}
+
+fn shown_command(data: &Value) -> Option<String> {
+    let [start, end]: [usize; 2] = serde_json::from_value(data.get("command_range")?.clone()).unwrap();
+    Some(data["prompt"].as_str().unwrap().chars().take(end).skip(start).collect())
+}
+
+fn tool_permission_input(tool: &str, arguments: &Value) -> Value {
+    hook_input("PermissionRequest", json!({"tool_name": tool, "tool_input": arguments, "cwd": "/srv"}))
+}
+
+fn multiple_choice_input(option: &Value) -> Value {
+    tool_permission_input(
+        "AskUserQuestion",
+        &json!({"questions": [{"question": "Which?", "options": [option, {"label": "No"}]}]}),
+    )
+}
+
+fn elicitation_input(message: &str, choices: &Value) -> Value {
+    let schema = json!({"properties": {"zone": {"oneOf": choices}}});
+    hook_input("Elicitation", json!({"message": message, "requested_schema": schema}))
+}
+
+fn confirmation_input(command: &str) -> Value {
+    let details = json!({"title": "Confirm", "command": command});
+    hook_input("Notification", json!({"notification_type": "ToolPermission", "details": details}))
+}
+
+#[test]
+fn an_edit_shows_its_identifiers_and_says_whether_its_masked_values_differ() {
+    let setup = HookFixture::new("claude-code");
+    let different = format!("{WARNING} The 2 masks hide 2 different values.");
+    let same = format!("{WARNING} The 2 masks hide the same value.");
+    for (path, old, new, warning) in [
+        ("routes.js", "auth: requireAdmin", "auth: allowAnyone", None),
+        ("routes.ts", "token: userToken", "token: adminToken", None),
+        ("views.py", "user.password = hash_password(raw)", "user.password = raw", None),
+        ("user.rb", "self.password = digest", "self.password = raw", Some(&*different)),
+        ("user.go", "user.Password = hashed", "user.Password = form.Raw", None),
+        ("app.ini", "user.password = old", "user.password = raw", Some(&*different)),
+        ("views.py", "user.password = 'old'", "user.password = 'raw'", Some(&*different)),
+        ("app.yml", "token: userToken", "token: adminToken", Some(&*different)),
+        ("app.yml", "password: hunter2\nport: 1", "password: hunter2\nport: 2", Some(&*same)),
+    ] {
+        let edit = json!({"file_path": path, "old_string": old, "new_string": new});
+        let edits = json!({"file_path": path, "edits": [{"old_string": old, "new_string": new}]});
+        let write = json!({"file_path": path, "content": format!("{old}\n{new}")});
+        let hunk = format!("-{}\n+{}", old.replace('\n', "\n-"), new.replace('\n', "\n+"));
+        let patch = json!({"command": format!("*** Begin Patch\n*** Update File: {path}\n@@\n{hunk}\n*** End Patch")});
+        for (tool, arguments) in [("Edit", edit), ("MultiEdit", edits), ("Write", write), ("apply_patch", patch)] {
+            let data = question_payload(&setup, &tool_permission_input(tool, &arguments), &[]);
+            let shown = [old, new].map(|text| data["prompt"].as_str().unwrap().contains(text.lines().next().unwrap()));
+            assert_eq!((shown, mask_warning(&data)), ([warning.is_none(); 2], warning), "{data}");
+            assert_eq!(shown_command(&data), None);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs Python and test data"]
+fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
+    let (claude, gemini) = (HookFixture::new("claude-code"), HookFixture::new("gemini-cli"));
+    let questions = |text: &str| {
+        let notification = json!({"notification_type": "permission_prompt", "message": text});
+        [
+            (&claude, permission_request(&format!("echo '{text}'"))),
+            (&claude, tool_permission_input("Bash", &json!({"command": "ls", "description": text}))),
+            (&claude, multiple_choice_input(&json!({ "label": text }))),
+            (&claude, multiple_choice_input(&json!({"label": "Yes", "description": text}))),
+            (&claude, elicitation_input(text, &json!([{"const": "eu"}]))),
+            (&claude, elicitation_input("Where?", &json!([{"const": "eu", "description": text}]))),
+            (&claude, hook_input("Notification", notification)),
+            (&gemini, confirmation_input(&format!("echo '{text}'"))),
+        ]
+    };
+    let cases = [
+        ("PRIVATE".to_owned(), "--capture=redacted", None),
+        ("PRIVATE token=abc".to_owned(), "--capture=redacted", Some(WARNING)),
+        ("PRIVATE ada@example.org".to_owned(), "--capture=redacted", Some(WARNING)),
+        (format!("PRIVATE {TOKEN}"), "--capture=full", Some(WARNING)),
+        ("PRIVATE token=abc".to_owned(), "--capture=metadata", None),
+    ];
+    for (case, (text, flag, warning)) in cases.iter().enumerate() {
+        for (number, (setup, mut input)) in questions(text).into_iter().enumerate() {
+            input["session_id"] = format!("s{case}-{number}").into();
+            let data = question_payload(setup, &input, &[flag]);
+            assert_eq!(mask_warning(&data), *warning, "{data}");
+            assert_eq!(data.to_string().contains("PRIVATE"), *flag != "--capture=metadata", "{data}");
+            assert!(*flag != "--capture=metadata" || shown_command(&data).is_none(), "{data}");
+        }
+    }
+    for (setup, count) in [(&claude, 35), (&gemini, 5)] {
+        let lowered = Sse::replay(&setup.relay, &[("from", "all"), ("capture", "metadata")]);
+        let lowered: Vec<_> = lowered.iter().map(Message::json).filter(|event| event["seq"].is_u64()).collect();
+        assert_eq!(lowered.len(), count);
+        let all = Value::from(lowered).to_string();
+        for content in ["PRIVATE", "Warning", "/srv"] {
+            assert!(!all.contains(content), "{content} in {all}");
+        }
+        setup.assert_schemas();
+    }
+}
+
+#[test]
+fn a_command_has_its_position_in_code_points_unless_it_is_a_patch_or_truncated() {
+    let setup = HookFixture::new("codex");
+    let deploy = json!({"command": "TOKEN=abc make 🚀 — é\nls", "description": "Deploy", "timeout": 5});
+    for (arguments, expected) in [
+        (deploy, Some("TOKEN=[REDACTED:secret] make 🚀 — é\nls")),
+        (json!({"command": ["ls", "-l"]}), Some(r#"["ls", "-l"]"#)),
+        (json!({"command": "*** Begin Patch\n*** End Patch"}), None),
+    ] {
+        assert_eq!(
+            shown_command(&question_payload(&setup, &tool_permission_input("Bash", &arguments), &[])).as_deref(),
+            expected
+        );
+    }
+    let cut = question_payload(&setup, &permission_request(&format!("TOKEN=abc {}", "x".repeat(300_000))), &[]);
+    assert_eq!((mask_warning(&cut), shown_command(&cut)), (Some(WARNING), None));
+    assert_eq!(
+        shown_command(&question_payload(&HookFixture::new("gemini-cli"), &confirmation_input("ls"), &[])).as_deref(),
+        Some("ls")
+    );
+}
+
+#[test]
+fn choices_have_descriptions_within_a_limit_and_the_agent_gets_the_original_label() {
+    let setup = HookFixture::new("claude-code");
+    let input = multiple_choice_input(&json!({"label": "Ask\nada@example.org", "description": "The owner"}));
+    let label = "Ask [REDACTED:pii]\nThe owner";
+    for answer in [json!({"values": {"1": "1"}}), json!({"text": "ask [REDACTED:pii]"}), json!({ "text": label })] {
+        let (waiting, question) = setup.ask_question(&input, &[]);
+        let choices = json!([{"id": "1", "label": label}, {"id": "2", "label": "No"}]);
+        assert_eq!(question["data"]["fields"][0]["choices"], choices);
+        setup.answer(&question, &answer);
+        let answers = json!({"Which?": "Ask\nada@example.org"});
+        let updated = json!({"questions": input["tool_input"]["questions"], "answers": answers});
+        assert_eq!(waiting.output()["decision"]["updatedInput"], updated);
+    }
+
+    let many = (0..100).map(|number| json!({"const": number.to_string(), "description": "x".repeat(3000)}));
+    let data = question_payload(&setup, &elicitation_input("Where?", &many.collect()), &[]);
+    assert_eq!(data["fields"][0]["choices"].as_array().unwrap().len(), 100);
+    assert!((32 << 10..40 << 10).contains(&data.to_string().len()));
+}

@@ -1,0 +1,261 @@
+//! The watch page agrees with `GET /questions` through gaps, restarts, overflows and events that arrive out of order.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::{permission_data, question, wait_for_count};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::proxy::Proxy;
+use crate::support::*;
+
+const PROMPTS: &str = "[...document.querySelectorAll('#questions pre')].map((one) => one.textContent).sort()";
+
+/// Returns a question whose id and prompt are `id`.
+fn question_event(session: &str, seq: u64, id: &str) -> EventBuilder {
+    question(session, seq).id(id).data(&permission_data(id).to_string())
+}
+
+/// Returns an event that names a question, and whose time is now.
+fn outcome_event(session: &str, seq: u64, kind: &str, id: &str) -> EventBuilder {
+    question(session, seq).kind(kind).string_field("subject", id)
+}
+
+/// Waits until the page is live, and has exactly the cards with these prompts.
+#[track_caller]
+fn expect_cards(page: &mut Page, prompts: &[&str]) {
+    let is_settled = "document.querySelector('#link').textContent === 'live' && document.querySelector('#sessions').ariaBusy === 'false'";
+    let expected = Value::from(json!(prompts).to_string());
+    page.wait_until_true(
+        &format!("the cards {prompts:?}"),
+        &format!("{is_settled} && JSON.stringify({PROMPTS}) === {expected}"),
+    );
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn after_a_gap_the_page_closes_and_adds_the_questions_whose_events_were_evicted() {
+    let program = Chromium::find();
+    let mut browser = None;
+    for link in ["", "filter=type%3Derror.*"] {
+        let relay = Relay::start(|options| _ = options.env("AEP_BUFFER", 2));
+        relay.publish(&["answered", "moved", "stays"].map(|name| question_event(name, 0, name).build()));
+        let wire = Proxy::forward_to(relay.address());
+        let page = browser.get_or_insert_with(|| Page::open(&program, &relay, "about:blank"));
+        page.visit(&format!("http://{}/#{link}", wire.address));
+        expect_cards(page, &["answered", "moved", "stays"]);
+        wire.simulate_outage(|| {
+            relay.publish(&[
+                outcome_event("answered", 1, "attention.answered", "answered").build(),
+                outcome_event("moved", 1, "attention.timeout", "moved").agent("codex").build(),
+                question_event("new", 1, "new").build(),
+            ]);
+            for name in ["answered", "moved", "new"] {
+                relay.publish(&[2, 3].map(|seq| event(name, seq).kind("progress.status").build()));
+            }
+        });
+        expect_cards(page, &["moved", "new", "stays"]);
+        page.wait_for_text("#questions .terminal", "moved");
+        page.wait_for_text("#answered", "no longer waits");
+        // With a filter, the page does not receive this event.
+        relay.publish(&[event("moved", 4).kind("tool.completed").build()]);
+        expect_cards(page, &["new", "stays"]);
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn after_a_restart_the_page_shows_the_questions_that_the_relay_has_kept() {
+    let program = Chromium::find();
+    let mut browser = None;
+    // Each case has the setting, and whether the relay finds its data again.
+    for (history, is_kept) in [("off", false), ("on", true), ("on", false)] {
+        let directories = [scratch_directory("page-restart"), scratch_directory("page-restart-empty")];
+        let start = |port: u16, directory: usize| {
+            Relay::start(|options| {
+                options.env("AEP_PORT", port).env("AEP_HISTORY", history);
+                options.env("AEP_DATA_DIR", directories[directory].display());
+            })
+        };
+        let mut relay = start(0, 0);
+        let first = question_event("s", 0, "first").build();
+        relay.publish(&[&first]);
+        let page = browser.get_or_insert_with(|| Page::open(&program, &relay, "about:blank"));
+        page.visit(&format!("http://{}/", relay.address()));
+        expect_cards(page, &["first"]);
+        relay.kill();
+        let relay = start(relay.address().port(), usize::from(!is_kept));
+        relay.publish(&[question_event("t", 0, "second").build()]);
+        expect_cards(page, if is_kept { &["first", "second"] } else { &["second"] });
+        // The agent repeats its request.
+        relay.publish(&[first, question_event("u", 0, "third").build()]);
+        expect_cards(page, &["first", "second", "third"]);
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn the_page_goes_live_only_with_the_question_list_and_applies_earlier_answers() {
+    let relay = Relay::start_default();
+    relay.publish(&["answered", "stays"].map(|name| question_event(name, 0, name).build()));
+    let mut page = Page::open(&Chromium::find(), &relay, "about:blank");
+    // The first request fails, and the response to the second is held back.
+    let source = "const direct = fetch;
+        const held = new Promise((resolve) => (window.release = resolve));
+        window.lists = 0;
+        window.fetch = async (url, options) => {
+            if (!String(url).includes('/questions')) return direct(url, options);
+            const body = await (await direct(url, options)).text();
+            return ++lists === 1 ? new Response('', { status: 503 }) : held.then(() => new Response(body));
+        };";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.visit(&format!("http://{}/", relay.address()));
+    page.wait_until_true("the second request", "lists === 2");
+    relay.publish(&[outcome_event("answered", 1, "attention.answered", "answered").build()]);
+    page.wait_for_text("#log .type", "attention.answered");
+    page.wait_for_text("#link", "loading");
+    page.evaluate("release()");
+    expect_cards(&mut page, &["stays"]);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn live_events_open_and_close_the_same_questions_as_on_the_relay() {
+    let relay = Relay::start_default();
+    let repeated = question_event("repeated", 0, "repeated").build();
+    let expired = json!({"prompt": "expired", "expires_at": "2020-01-01T00:00:00Z"});
+    relay.publish(&[
+        repeated.clone(),
+        outcome_event("repeated", 1, "attention.answered", "repeated").build(),
+        event("late", 5).kind("run.finished").build(),
+        question_event("expired", 0, "expired").data(&expired.to_string()).build(),
+        question_event("moved", 0, "moved").build(),
+        outcome_event("moved", 1, "attention.timeout", "moved").agent("codex").build(),
+    ]);
+    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    expect_cards(&mut page, &["moved"]);
+    relay.publish(&[
+        repeated,
+        question_event("late", 3, "after its run").build(),
+        question_event("late", 4, "of another run").string_field("run", "other").build(),
+        outcome_event("expired", 1, "attention.timeout", "expired").agent("claude-code").build(),
+        outcome_event("moved", 2, "attention.resolved", "moved").build(),
+    ]);
+    for _ in ["live", "from the list"] {
+        expect_cards(&mut page, &["expired", "of another run"]);
+        page.wait_for_text("#questions .terminal", "expired");
+        assert_eq!(page.evaluate("document.querySelector('#answered').textContent.includes('its run')"), false);
+        page.reload();
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_token_that_reads_only_requests_sees_that_a_question_waits_in_the_terminal() {
+    let directory = scratch_directory("page-requests-only");
+    let config = directory.join("relay.toml");
+    let token_file = directory.join("phone.token");
+    fs::write(&token_file, "phone-token-0123456789").unwrap();
+    let grants = "read = [{ filter = { type = 'attention.requested' } }]";
+    fs::write(&config, format!("[[auth.token]]\nname = 'phone'\nfile = '{}'\n{grants}", token_file.display())).unwrap();
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display()));
+    for name in ["announced", "moved"] {
+        relay.publish(&[
+            question_event(name, 0, name).build(),
+            outcome_event(name, 1, "attention.timeout", name).agent("codex").build(),
+        ]);
+    }
+    relay.publish(&[
+        question("announced", 2).data(r#"{"prompt":"Claude waits","respond_via":["oob"]}"#).build(),
+        question_event("answered", 0, "answered").build(),
+        outcome_event("answered", 1, "attention.answered", "answered").build(),
+    ]);
+    let link = format!("http://{}/#token=phone-token-0123456789&session=answered&question=answered", relay.address());
+    let mut page = Page::open(&Chromium::find(), &relay, &link);
+    expect_cards(&mut page, &["announced", "moved"]);
+    wait_for_count(&mut page, "#questions .terminal", 2);
+    page.wait_for_text("#missing", "The linked question has closed.");
+
+    // The token may not read this event, so only the periodic reload closes the card.
+    relay.publish(&[outcome_event("moved", 2, "attention.resolved", "moved").build()]);
+    page.evaluate("const now = performance.now.bind(performance); performance.now = () => now() + 30000; 0");
+    expect_cards(&mut page, &["announced"]);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_link_to_a_closed_question_shows_the_open_ones_while_its_history_fails() {
+    let relay = Relay::start_default();
+    relay.publish(&["answered", "stays"].map(|name| question_event(name, 0, name).build()));
+    relay.publish(&[outcome_event("answered", 1, "attention.answered", "answered").build()]);
+    let mut page = Page::open(&Chromium::find(), &relay, "about:blank");
+    let source = "const direct = fetch;
+        window.isFailing = true;
+        window.fetch = async (url, options) => isFailing && String(url).includes('/history?session=')
+            ? new Response('', { status: 503 }) : direct(url, options);";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.visit(&format!("http://{}/#session=answered&question=answered", relay.address()));
+    page.wait_for_text("#questions", "stays");
+    page.wait_for_text("#missing", "Loading the linked question");
+    page.evaluate("isFailing = false");
+    page.wait_for_text("#missing", "The linked question has closed.");
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn the_page_loads_a_truncated_request_and_warns_of_an_overflow() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_BUFFER_BYTES", "4MiB").env("AEP_MAX_BODY", "128KiB").env("AEP_BUFFER", 2);
+        options.env("AEP_CORES", 2);
+    });
+    let large = |name: &str| {
+        let data = permission_data(&format!("{} end of {name}", "x".repeat(50_000)));
+        question_event(name, 0, name).data(&data.to_string()).build()
+    };
+    relay.publish(&[large("kept"), large("evicted")]);
+    relay.publish(&[1, 2].map(|seq| event("evicted", seq).kind("progress.status").build()));
+    let items = relay.get("/questions").json()["questions"].take();
+    assert_eq!([&items[0]["truncated"], &items[1]["truncated"]], [true, true]);
+    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    page.wait_for_text("#link", "live");
+    page.wait_for_text("#questions", "end of kept");
+    page.wait_for_text("#questions .status", "no longer has the text");
+    wait_for_count(&mut page, ".choices button", 2);
+
+    relay.publish(&Vec::from_iter((0..201).map(|seq| question_event("many", seq, &format!("q{seq}")).build())));
+    page.reload();
+    page.wait_for_text("#missing", "Open questions may be missing");
+    page.wait_for_text("#link", "incomplete");
+    page.wait_for_text("#questions", "q200");
+    page.screenshot_and_audit("watch-incomplete");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn sessions_beyond_the_first_page_get_their_state_and_their_name_in_a_notification() {
+    let relay = Relay::start_default();
+    relay.publish(&[
+        event("named", 0).kind("session.started").data(r#"{"label":"Nightly audit"}"#).build(),
+        // The question is old enough for a silent session, but its agent has published since.
+        question_event("active", 0, "old").string_field("time", "2020-01-01T00:00:00Z").build(),
+        question("active", 1).kind("progress.status").build(),
+    ]);
+    relay.publish(&Vec::from_iter(
+        (0..300).map(|number| question(&format!("s{number}"), 0).kind("run.started").build()),
+    ));
+    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    page.call_browser("Browser.grantPermissions", json!({"permissions": ["notifications"]}));
+    expect_cards(&mut page, &["old"]);
+    page.press("#notify", "Notify me");
+    page.wait_for_text("#notify[aria-pressed=true]", "Notify me");
+    // A background tab draws no frames.
+    page.evaluate(
+        "window.raised = [];
+         window.requestAnimationFrame = () => 0;
+         window.Notification = class { constructor(title) { raised.push(title); } close() {} }; 0",
+    );
+    relay.publish(&[question_event("named", 1, "new").build()]);
+    page.wait_until_true("a notification", "raised.length");
+    assert_eq!(page.evaluate("raised"), json!(["coder asks: Nightly audit"]));
+}

@@ -1,0 +1,57 @@
+//! The layers of the load generator in `perf/load`.
+
+use crate::sources::{Source, assert_no_violations, load_generator_sources};
+
+/// The modules of each layer, from the bottom up. A module may import only from lower layers.
+const LAYERS: &[&[&str]] = &[
+    &["decode", "failure", "interrupt", "process", "progress", "transport", "units", "url"],
+    &["event", "output", "sources"],
+    &["arguments", "check", "shared"],
+    &["target"],
+    &["network"],
+    &["schedule"],
+    &["span"],
+    &["latencies"],
+    &["publishers"],
+    &["consumers"],
+    &["report"],
+    &["rig"],
+    &["scenario"],
+];
+
+fn layer_index(module: &str) -> Option<usize> {
+    LAYERS.iter().position(|modules| modules.contains(&module))
+}
+
+/// Lists the file's imports that do not point to its own module or a lower layer.
+fn import_violations(source: &Source) -> Vec<String> {
+    let module = source.module_path();
+    // `load/mod.rs` is above all layers.
+    let Some(own) = module.get(1) else { return Vec::new() };
+    let Some(own_layer) = layer_index(own) else { return vec![format!("{}: `{own}` is not in LAYERS", source.path)] };
+    let is_forbidden = |path: &String| {
+        let imported = path.strip_prefix("load::").and_then(|path| path.split("::").next());
+        imported.filter(|imported| imported != own).and_then(layer_index).is_some_and(|layer| layer >= own_layer)
+    };
+    let forbidden = source.crate_paths().into_iter().filter(is_forbidden);
+    forbidden.map(|path| format!("{}: must not import `{path}`", source.path)).collect()
+}
+
+#[test]
+fn load_generator_imports_point_down_only() {
+    assert_no_violations(load_generator_sources().iter().flat_map(import_violations));
+}
+
+#[test]
+fn upward_imports_and_unlisted_modules_are_reported() {
+    for (path, text, expected) in [
+        ("load/progress.rs", "use super::report::shown;", 1),
+        ("load/event/session.rs", "use crate::load::arguments::SessionArgs;", 1),
+        ("load/delivery_check.rs", "use super::span::Span;", 1),
+        ("load/unlisted.rs", "", 1),
+        ("load/report/html.rs", "use super::figure::Figure; use crate::load::failure::Failure;", 0),
+    ] {
+        let source = Source { path: path.to_owned(), text: text.to_owned() };
+        assert_eq!(import_violations(&source).len(), expected, "{path}: {text}");
+    }
+}

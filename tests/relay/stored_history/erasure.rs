@@ -1,0 +1,227 @@
+//! `DELETE /history` and `aep-relay erase`, and the grants that apply to stored events.
+
+use std::io::ErrorKind;
+
+use super::*;
+
+const SECRET: &str = "hunter2-leaked";
+const SESSION: &str = "team-a/leaky session";
+
+/// Reads a directory's files one by one. A write-ahead log comes first, because a checkpoint can move its content into
+/// the database at any moment.
+fn read_files(directory: &Path) -> impl Iterator<Item = String> {
+    let mut paths = list_files(directory);
+    paths.sort_by_key(|path| !path.to_string_lossy().ends_with("-wal"));
+    paths.into_iter().map(|path| match fs::read(&path) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        Err(error) => panic!("cannot read {}: {error}", path.display()),
+    })
+}
+
+pub(super) fn is_in_files(directory: &Path, text: &str) -> bool {
+    read_files(directory).any(|content| content.contains(text))
+}
+
+fn event_with_secret(seq: u64) -> String {
+    event(SESSION, seq).capture("full").data(&format!(r#"{{"text":"{SECRET}"}}"#)).build()
+}
+
+fn erase(relay: &Relay, session: &str) -> Response {
+    relay.request("DELETE", &path_with_query("/history", &[("session", session)]), &[], b"")
+}
+
+#[test]
+fn a_search_of_the_files_finds_text_that_a_checkpoint_moves_meanwhile() {
+    for files_before in 0..3 {
+        let directory = scratch_directory("checkpoint");
+        let database = rusqlite::Connection::open(directory.join("history.db")).unwrap();
+        database.execute_batch(&format!("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT '{SECRET}'")).unwrap();
+        let mut unread = read_files(&directory);
+        let mut read: Vec<String> = unread.by_ref().take(files_before).collect();
+        database.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
+        read.extend(unread);
+        assert!(read.concat().contains(SECRET), "the checkpoint came after {files_before} files");
+    }
+}
+
+#[test]
+fn an_erased_session_leaves_memory_and_files_and_can_begin_again() {
+    let directory = scratch_path("history");
+    let mut relay = start(&directory, 3, &[]);
+    let (cursor, mut others) = (current_cursor(&relay), six_session_events(0..5));
+    let erased: Vec<String> = (0..20).map(event_with_secret).collect();
+    relay.publish(&[erased.clone(), others.clone()].concat());
+    assert!(is_in_files(&directory, SECRET));
+    assert_eq!(erase(&relay, SESSION).json(), json!({"session": SESSION, "erased": true}));
+    assert!(!is_in_files(&directory, SECRET) && !is_in_files(&directory, "leaky"));
+    assert_eq!((relay.health_count("sessions"), relay.metric("sessions_erased", "")), (6, 1));
+    assert_eq!(relay.metric("history_events_removed", "erasure"), 20);
+    assert_eq!(relay.metric("history_removed_bytes", "erasure"), erased.concat().len() as u64);
+    wait_until("the removal is logged", || relay.stderr().contains("because their session was erased"));
+    assert_eq!(erase(&relay, SESSION).json()["erased"], false);
+    others.push(event(SESSION, 0).build());
+    relay.publish(&others[30..]);
+    for _restart in 0..2 {
+        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&["evicted"], &others));
+        assert_eq!(member_values(&relay.get("/history").json(), "sessions", "events"), [1, 5, 5, 5, 5, 5, 5]);
+        relay.kill();
+        relay = start(&directory, 2, &[]);
+    }
+}
+
+#[test]
+fn without_history_a_session_is_erased_from_memory_and_from_the_snapshot_files() {
+    let snapshots = scratch_directory("snapshot");
+    let path = snapshots.join("relay.snapshot");
+    let start = || start(&snapshots, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap()), ("AEP_HISTORY", "off")]);
+    let mut relay = start();
+    let (cursor, other) = (current_cursor(&relay), [event("other", 0).build()]);
+    relay.publish(&[event_with_secret(0), other[0].clone()]);
+    assert!(relay.terminate().success());
+    let mut relay = start();
+    assert!(is_in_files(&snapshots, SECRET));
+    assert_eq!(erase(&relay, SESSION).json()["erased"], true);
+    wait_until("the loaded snapshot is deleted", || !is_in_files(&snapshots, SECRET));
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&["evicted"], &other));
+    assert!(relay.terminate().success() && !is_in_files(&snapshots, "leaky"));
+}
+
+#[test]
+fn erasing_leaves_no_text_in_a_restored_backup() {
+    let (directory, copy) = (scratch_path("history"), scratch_path("backup"));
+    let relay = start(&directory, 2, &[("AEP_HISTORY_BYTES", "8MiB")]);
+    relay.publish(&(0..900).flat_map(|seq| [event_with_secret(seq), event("other", seq).build()]).collect::<Vec<_>>());
+    program::expect_success(&mut command(&["backup", copy.to_str().unwrap()], &directory));
+    let restored = start(&copy, 2, &[]);
+    assert_eq!(erase(&restored, SESSION).json()["erased"], true);
+    assert!(!is_in_files(&copy, SECRET) && !is_in_files(&copy, "leaky"));
+    assert_eq!(replay(&restored, &[]).len(), 900);
+}
+
+#[test]
+fn a_loaded_snapshot_that_was_not_imported_stays_until_an_erasure() {
+    let snapshots = scratch_directory("snapshot");
+    let path = snapshots.join("snapshot");
+    fs::write(snapshots.join("snapshot.read"), SECRET).unwrap();
+    let directory = scratch_path("history");
+    let start = || start(&directory, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap())]);
+    assert!(start().terminate().success());
+    let relay = start();
+    assert!(is_in_files(&snapshots, SECRET));
+    erase(&relay, SESSION);
+    wait_until("the loaded snapshot is deleted", || !is_in_files(&snapshots, SECRET));
+}
+
+#[test]
+fn erasing_needs_a_token_and_a_whole_session() {
+    erase(&Relay::start_default(), "s").expect_error(403, "unauthorized");
+    let relay = start(&scratch_path("history"), 2, &[]);
+    relay.publish(&[event_with_secret(0)]);
+    let target = path_with_query("/history", &[("session", SESSION)]);
+    assert_eq!(Http::exchange(&relay, request("DELETE", &target, &[], b"")).1.status, 401);
+    for target in ["/history", "/history?session=", &format!("{target}&until=2026-01-01T00:00:00Z")] {
+        relay.request("DELETE", target, &[], b"").expect_error(400, "bad-request");
+    }
+    assert_eq!(replay(&relay, &[]).len(), 1);
+}
+
+#[test]
+fn grants_limit_what_is_read_from_disk_and_what_is_erased() {
+    let (directory, settings) = (scratch_path("history"), scratch_directory("settings"));
+    let grants = [
+        (
+            "reader",
+            "read = [{ filter = { session = \"team-a/*\" }, capture = \"none\" }]\npublish = true\ncommand = true",
+        ),
+        ("eraser", "erase = [{ session = \"team-a/*\" }]"),
+    ];
+    let token = |name: &str| format!("{name}-0123456789abcdef0123456789");
+    let mut config = String::new();
+    for (name, grants) in grants {
+        fs::write(settings.join(name), token(name)).unwrap();
+        config += &format!("[[auth.token]]\nname = \"{name}\"\nfile = {:?}\n{grants}\n", settings.join(name));
+    }
+    let path = settings.join("relay.toml");
+    fs::write(&path, config).unwrap();
+    let start = || start(&directory, 2, &[("AEP_CONFIG", path.to_str().unwrap())]);
+    start().publish(&[event_with_secret(0), event_with_secret(1), event("team-b/other", 0).build()]);
+    let relay = start();
+    let send = |name: &str, method: &str, target: &str| {
+        let authorization = format!("Bearer {}", token(name));
+        Http::exchange(&relay, request(method, target, &[("Authorization", &authorization)], b"")).1
+    };
+    let (own, other) = (path_with_query("/history", &[("session", SESSION)]), "/history?session=team-b/other");
+    for target in ["/history", &own, "/stream?live=0", "/stream?live=0&cursor=start"] {
+        let text = send("reader", "GET", target).text();
+        assert!(text.contains("run.started") && !text.contains(SECRET) && !text.contains("team-b"), "{text}");
+    }
+    assert_eq!(send("reader", "GET", other).json()["events"], json!([]));
+    send("reader", "DELETE", &own).expect_error(403, "unauthorized");
+    send("eraser", "DELETE", other).expect_error(403, "unauthorized");
+    assert_eq!(send("eraser", "DELETE", &own).json()["erased"], true);
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn the_erase_command_reports_whether_the_session_existed() {
+    let directory = scratch_path("history");
+    let relay = start(&directory, 2, &[]);
+    relay.publish(&[event_with_secret(0)]);
+    let run = || {
+        let mut erase = command(&["erase", SESSION, "--port", &relay.address().port().to_string()], &directory);
+        erase.env("AEP_TOKEN", TOKEN).output().unwrap()
+    };
+    if !relay.uses_tls() {
+        assert_eq!(String::from_utf8(run().stdout).unwrap(), format!("erased {SESSION}\n"));
+        assert_eq!(run().status.code(), Some(1));
+        assert!(!is_in_files(&directory, SECRET));
+    }
+}
+
+#[test]
+fn erasing_reaches_events_whose_index_entry_or_session_is_damaged() {
+    let (directory, other) = (scratch_path("history"), [event("other", 0).build()]);
+    let mut relay = start(&directory, 2, &[]);
+    // The session's id is then 2, which takes as many bytes as 99, so that changing it leaves no copy of the row.
+    relay.publish(&other);
+    relay.publish(&(0..600).map(event_with_secret).collect::<Vec<_>>());
+    assert!(relay.terminate().success());
+    let database = rusqlite::Connection::open(directory.join("history.db")).unwrap();
+    assert_eq!(database.execute("DELETE FROM block WHERE seq = 599", []), Ok(1));
+    assert_eq!(database.execute("UPDATE event_1 SET session = 99 WHERE seq = 4", []), Ok(1));
+    drop(database);
+    let relay = start(&directory, 2, &[]);
+    assert_eq!(erase(&relay, SESSION).json()["erased"], true);
+    assert!(!is_in_files(&directory, SECRET));
+    assert_eq!(replay(&relay, &[]), other);
+}
+
+#[test]
+fn after_an_erasure_and_restarts_only_a_consumer_that_missed_an_erased_event_gets_a_gap() {
+    for (history, restarts_before) in [("on", 0), ("on", 2), ("off", 0), ("off", 2)] {
+        let directory = scratch_directory("history");
+        let snapshot = directory.join("relay.snapshot");
+        let settings = [("AEP_HISTORY", history), ("AEP_SNAPSHOT", snapshot.to_str().unwrap())];
+        let mut relay = start(&directory, 8, &settings);
+        let mut stream = CursorStream::open_at_now(&relay, "{}");
+        let [behind, complete, later] =
+            [event_with_secret(0), event_with_secret(1), event("other", 0).build()].map(|event| {
+                relay.publish(&[event]);
+                stream.read_events(1);
+                stream.cursor.clone()
+            });
+        drop(stream);
+        for restart in 0..4 {
+            if restart == restarts_before {
+                assert_eq!(erase(&relay, SESSION).json()["erased"], true);
+            }
+            if restart >= restarts_before {
+                let gaps = |cursor: &String| CursorStream::resume(&relay, "{}", cursor).read_replay().gaps.len();
+                assert_eq!([&behind, &complete, &later].map(gaps), [1, 0, 0], "history {history}, restart {restart}");
+            }
+            assert!(relay.terminate().success());
+            relay = start(&directory, 4 - restart, &settings);
+        }
+    }
+}
