@@ -30,22 +30,22 @@ deployment_files() {
         target/debug/aep-relay generate "$kind" --output "$files" >/dev/null
     done
     promtool check rules "$files/alerts.yaml"
-    promtool test rules src/kit/alerts_test.yaml
+    promtool test rules src/deploy/alerts_test.yaml
     proxies "$files" "$files/checks"
 }
 
-# proxies KIT CHECKS: whether nginx and HAProxy take the configurations as they are, but for certificates and logs.
+# proxies GENERATED CHECKS: whether nginx and HAProxy take the configurations as they are, but for certificates and logs.
 proxies() {
-    local kit=$1 checks=$2
+    local generated=$1 checks=$2
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=relay.example \
         -keyout "$checks/relay.example.key" -out "$checks/relay.example.pem" 2>/dev/null
-    sed -i -E "s#/(etc/ssl/certs|etc/ssl/private|var/log/nginx)/#$checks/#" "$kit/nginx.conf"
-    echo "pid $checks/nginx.pid; events {} http { include $kit/nginx.conf; }" >"$checks/nginx.conf"
+    sed -i -E "s#/(etc/ssl/certs|etc/ssl/private|var/log/nginx)/#$checks/#" "$deploy/nginx.conf"
+    echo "pid $checks/nginx.pid; events {} http { include $deploy/nginx.conf; }" >"$checks/nginx.conf"
     nginx -t -q -c "$checks/nginx.conf"
     cat "$checks"/relay.example.{pem,key} >"$checks/both.pem"
-    sed -i "s#/etc/haproxy/relay.example.pem#$checks/both.pem#" "$kit/haproxy.cfg"
+    sed -i "s#/etc/haproxy/relay.example.pem#$checks/both.pem#" "$deploy/haproxy.cfg"
     printf 'global\n    log stderr format raw local0\n' >"$checks/global.cfg"
-    haproxy -c -q -f "$checks/global.cfg" -f "$kit/haproxy.cfg"
+    haproxy -c -q -f "$checks/global.cfg" -f "$deploy/haproxy.cfg"
 }
 
 # Builds the musl binaries without optimisation, because only their behaviour is tested. As in a release, they have no
@@ -70,7 +70,7 @@ static_binary() {
     rm -rf "$image"
     mkdir -p "$image/image/data"
     cp "$relay" "$image/image/"
-    sed -n '/^FROM scratch/,$p' src/kit/Containerfile | sed 's#--from=build \(.*\) /image#\1 image#' >"$image/Containerfile"
+    sed -n '/^FROM scratch/,$p' src/deploy/Containerfile | sed 's#--from=build \(.*\) /image#\1 image#' >"$image/Containerfile"
     buildah build --quiet --tag aep-relay "$image"
     container=$(buildah from aep-relay)
     buildah run "$container" -- /aep-relay --version

@@ -39,9 +39,9 @@ use crate::wire::http1::StreamFraming;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
+pub use crate::admin::compat::root::*;
 use accounts::AccountCall;
 use action::Action;
-pub use compat::root::*;
 use endpoints::{AccountRoute, AdminEndpoint, PATHS};
 use listing::{ListCollector, ListStep};
 use live_stats::StatsHistory;

@@ -1,4 +1,4 @@
-//! `aep-relay generate`: writes deployment files (`src/kit/`), an example configuration, man pages or completions.
+//! `aep-relay generate`: writes deployment files (`src/deploy/`), an example configuration, man pages or completions.
 //!
 //! It never overwrites a file, because an operator may have edited it.
 
@@ -18,9 +18,9 @@ pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), 
 
 pub(super) fn generate_kubernetes(command: &KubernetesCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let (name, content) = if command.is_cluster {
-        ("kubernetes-cluster.yaml", include_str!("../kit/kubernetes-cluster.yaml"))
+        ("kubernetes-cluster.yaml", include_str!("../deploy/kubernetes-cluster.yaml"))
     } else {
-        ("kubernetes.yaml", include_str!("../kit/kubernetes.yaml"))
+        ("kubernetes.yaml", include_str!("../deploy/kubernetes.yaml"))
     };
     output_files(vec![(name.to_owned(), content.into())], command.output.as_deref(), out)
 }
@@ -60,15 +60,15 @@ fn generate_files(kind: GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)>
     let kept = |name: &str, content: &str| (name.to_owned(), content.as_bytes().to_vec());
     Ok(match kind {
         GeneratedFilesKind::Systemd => vec![
-            kept("aep-relay.service", include_str!("../kit/aep-relay.service")),
-            kept("aep-relay.socket", include_str!("../kit/aep-relay.socket")),
-            kept("aep-relay-admin.socket", include_str!("../kit/aep-relay-admin.socket")),
+            kept("aep-relay.service", include_str!("../deploy/aep-relay.service")),
+            kept("aep-relay.socket", include_str!("../deploy/aep-relay.socket")),
+            kept("aep-relay-admin.socket", include_str!("../deploy/aep-relay-admin.socket")),
         ],
-        GeneratedFilesKind::Grafana => vec![kept("grafana.json", include_str!("../kit/grafana.json"))],
-        GeneratedFilesKind::Alerts => vec![kept("alerts.yaml", include_str!("../kit/alerts.yaml"))],
-        GeneratedFilesKind::Nginx => vec![kept("nginx.conf", include_str!("../kit/nginx.conf"))],
-        GeneratedFilesKind::Haproxy => vec![kept("haproxy.cfg", include_str!("../kit/haproxy.cfg"))],
-        GeneratedFilesKind::Container => vec![kept("Containerfile", include_str!("../kit/Containerfile"))],
+        GeneratedFilesKind::Grafana => vec![kept("grafana.json", include_str!("../deploy/grafana.json"))],
+        GeneratedFilesKind::Alerts => vec![kept("alerts.yaml", include_str!("../deploy/alerts.yaml"))],
+        GeneratedFilesKind::Nginx => vec![kept("nginx.conf", include_str!("../deploy/nginx.conf"))],
+        GeneratedFilesKind::Haproxy => vec![kept("haproxy.cfg", include_str!("../deploy/haproxy.cfg"))],
+        GeneratedFilesKind::Container => vec![kept("Containerfile", include_str!("../deploy/Containerfile"))],
         GeneratedFilesKind::Config => vec![kept("config.toml", &example_file())],
         GeneratedFilesKind::Man => {
             let mut command = documented_command();

@@ -61,8 +61,8 @@ use crate::store::push::{Push, PushContent};
 use crate::wire::json::{MemberSpan, ObjectWriter};
 use crate::wire::url::Target;
 
+pub use crate::devices::compat::root::*;
 use api::{ApiRoute, DeviceEndpoint, UncheckedRequest};
-pub use compat::root::*;
 use context::OwnerContext;
 use error::DeviceClose;
 use frame::Sender;

@@ -26,7 +26,7 @@ pub(super) struct MovedConnection {
     pub(super) conn: Connection,
     pub(super) previous_name: ConnName,
     pub(super) record: Option<Box<ConnectionRecord>>,
-    /// Whether publishes may be waiting for its request (`connections/publish_ordering.rs`).
+    /// Whether publishes may be waiting for its request (`connections/publish_ordering/mod.rs`).
     pub(super) is_stream_request: bool,
     pub(super) state: MovedState,
 }

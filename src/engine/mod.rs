@@ -31,16 +31,16 @@
 //!
 //! | Topic | Files |
 //! |---|---|
-//! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/timer_expiry.rs`, `core/input.rs`, `core/close_queue.rs`, `core/drain.rs` |
-//! | Calls into the service | `core/service_host.rs`, `core/service_host/feed.rs`, `core/service_host/timeouts.rs` |
+//! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/timer_expiry.rs`, `core/input/mod.rs`, `core/close_queue.rs`, `core/drain.rs` |
+//! | Calls into the service | `core/service_host/mod.rs`, `core/service_host/feed.rs`, `core/service_host/timeouts.rs` |
 //! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
-//! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
-//! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
+//! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox/mod.rs` |
+//! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue/mod.rs`, `connections/push.rs`, `connections/flush/mod.rs` |
 //! | Upload limits and backpressure | `connections/receive_budget.rs`, `connections/backpressure.rs` |
 //! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_scan.rs`, `connections/flush/memory_limited.rs` |
-//! | Handling a new subscription before a publish request that arrives with it | `connections/publish_ordering.rs` |
+//! | Handling a new subscription before a publish request that arrives with it | `connections/publish_ordering/mod.rs` |
 //! | Moving a connection to another core | `core/migration.rs`, `connections/migration.rs`, `handover.rs` |
-//! | Compression and the write delay | `compression.rs`, `connections/flush/compressed.rs`, `connections/write_delay.rs` |
+//! | Compression and the write delay | `compression/mod.rs`, `connections/flush/compressed.rs`, `connections/write_delay.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
 //! | Messages from background threads to the cores | `mailbox/poster.rs` |
@@ -93,10 +93,10 @@ use self::process_state::ProcessState;
 use self::service::{CoreId, Mail, Service, UnprocessedBytes};
 use self::socket::ring::SendRing;
 use crate::base::listen_address::ListenAddress;
+pub use crate::engine::compat::root::*;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
 use crate::ops::proxies::TrustedProxies;
-pub use compat::root::*;
 
 /// Where an engine listens.
 #[derive(Debug)]

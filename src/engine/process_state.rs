@@ -71,7 +71,7 @@ pub(super) struct ProcessState {
     pub(super) opening: Vec<OpeningStatus>,
 }
 
-/// What other cores can see of one core's new connections; see `connections/publish_ordering.rs`.
+/// What other cores can see of one core's new connections; see `connections/publish_ordering/mod.rs`.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(super) struct OpeningStatus {

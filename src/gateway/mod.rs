@@ -8,7 +8,7 @@
 //! also sends the error response for a request that fails before it is routed. Once a request is routed, errors use the
 //! format of the protocol that serves the path.
 //!
-//! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`guard.rs`).
+//! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`guard/mod.rs`).
 
 pub mod admin_queries;
 mod admission;
@@ -54,8 +54,8 @@ pub use disabled_protocol::{DisabledProtocol, NoMail};
 pub use live_settings::LiveSettings;
 pub use protocols::{OneOf, Protocols};
 
+pub use crate::gateway::compat::root::*;
 use admin_queries::{AdminQuery, Inspectable};
-pub use compat::root::*;
 use cors::Cors;
 use guard::ClientGuard;
 use guard::tokens::SharedAuth;

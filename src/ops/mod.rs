@@ -25,4 +25,4 @@ pub(crate) mod shutdown;
 pub(crate) mod test_timeouts;
 pub(crate) mod tls;
 
-pub use compat::root::*;
+pub use crate::ops::compat::root::*;

@@ -28,7 +28,7 @@
 //! 1. Implement [`Protocol`] for a crate-private type, with crate-private enums for its messages and endpoints.
 //! 2. Add a row for the protocol to the table in [`shares`], which gives each protocol its own output buffers and
 //!    backpressure.
-//! 3. In `server.rs`, pass the protocol to `Protocols::new`. Its three places are taken, and the type is released and
+//! 3. In `server/mod.rs`, pass the protocol to `Protocols::new`. Its three places are taken, and the type is released and
 //!    cannot grow. A fourth protocol needs a crate-private type that puts two protocols in one place.
 //! 4. Give the protocol's routes the label `Endpoint::Other`. Add their own labels to `RouteLabel` in
 //!    `ops/metrics/features.rs`, and their patterns to `ROUTE_LABELS` in `gateway/routes.rs`.
@@ -48,12 +48,12 @@
 //!   `engine/websocket::parked_connection_resumes_where_it_stopped`.
 //! - A protocol can pause only WebSockets. An HTTP connection is already paused until its request is answered.
 //! - If a callback calls [`Outbox::resume`] and then asks to pause the same connection ([`Flow::Park`]), the connection
-//!   is not paused. `engine/traps::resume_called_before_parking_cancels_the_park`.
+//!   is not paused. `engine/service_mistakes::resume_called_before_parking_cancels_the_park`.
 //! - Answer each request exactly once, either through the return value of `on_request` or later with
 //!   [`Outbox::respond`], [`Outbox::open_event_stream`] or [`Outbox::upgrade`]. An unanswered request keeps its
 //!   connection open until shutdown. "a request must be answered exactly once",
 //!   "a quiescent service has an unanswered request",
-//!   `engine/traps::unanswered_request_of_a_quiescent_service_panics_during_the_drain`.
+//!   `engine/service_mistakes::unanswered_request_of_a_quiescent_service_panics_during_the_drain`.
 //! - When a request's headers arrive, the engine gets its CORS headers and metric label from [`Service::terms`]. The
 //!   engine adds the CORS headers to every response and counts every response, so protocols must do neither.
 //!   `engine/http::per_request_headers_and_metric_label_apply_to_every_kind_of_response`.
@@ -86,7 +86,7 @@
 //!   `engine/websocket::disconnected_slow_websocket_receives_only_whole_frames`.
 //! - To send the same bytes to many connections, store them once with [`Outbox::write_run`] and queue the returned
 //!   reference for each connection. A reference to stored bytes is valid only during the current event loop iteration;
-//!   queueing it later returns [`Pushed::Stale`]. `engine/traps::run_from_an_earlier_iteration_is_rejected_as_stale`.
+//!   queueing it later returns [`Pushed::Stale`]. `engine/service_mistakes::run_from_an_earlier_iteration_is_rejected_as_stale`.
 //! - A core has several output buffers ([`Lane`]), and a write queue merges references to adjacent bytes into one
 //!   entry. Use a separate output buffer for each group of consumers, so that one group's events are stored next to
 //!   each other.
@@ -103,7 +103,7 @@
 //!   copying the text. `engine/websocket::text_of_any_length_is_sent_as_one_frame`.
 //! - Queueing data before the SSE stream or WebSocket is open returns [`Pushed::NotOpen`]. If a callback accepts a
 //!   WebSocket by returning [`Verdict::Upgrade`], the WebSocket is not yet open during that callback.
-//!   `engine/traps::push_before_the_stream_opens_returns_not_open`.
+//!   `engine/service_mistakes::push_before_the_stream_opens_returns_not_open`.
 //! - [`Outbox::push_always`] ignores the write queue's size limit, so the protocol must limit such data itself.
 //! - [`Outbox::queued_bytes`] includes the engine's own output, such as headers, pongs and heartbeats. To count only
 //!   the protocol's data, iterate over the queue with [`Outbox::unsent`] and skip the engine's entries, whose `mark`
@@ -113,25 +113,25 @@
 //!
 //! - A protocol declares its paths ([`Protocol::paths`]) and the authentication for each method ([`routes::Auth`]). The
 //!   gateway passes a protocol only authorized requests for its own paths. The protocol must percent-decode path
-//!   parameters, such as an id, itself. `engine/three::each_route_enforces_its_own_access_rule`.
+//!   parameters, such as an id, itself. `engine/three_protocols::each_route_enforces_its_own_access_rule`.
 //! - All callbacks for a connection go to the protocol that handled its latest request. The next request on a
 //!   keep-alive connection may go to another protocol, so keep no state for an HTTP connection after responding. If a
 //!   connection's last request was for the gateway itself, such as `/healthz`, no protocol is notified when the
-//!   connection closes. `engine/three::each_protocol_gets_callbacks_only_for_its_own_connections`,
-//!   `engine/three::keep_alive_connection_belongs_to_the_protocol_of_its_last_request`.
+//!   connection closes. `engine/three_protocols::each_protocol_gets_callbacks_only_for_its_own_connections`,
+//!   `engine/three_protocols::keep_alive_connection_belongs_to_the_protocol_of_its_last_request`.
 //! - Once a request has been routed to a protocol, all error responses use that protocol's format
 //!   ([`Protocol::refusal`]). Errors that occur before routing use the gateway's format.
-//!   `engine/three::engine_rejection_uses_the_protocols_error_format_and_the_requests_cors_headers`.
+//!   `engine/three_protocols::engine_rejection_uses_the_protocols_error_format_and_the_requests_cors_headers`.
 //! - All protocols share one event loop, so a protocol that always has work keeps the core from sleeping. A protocol
 //!   that never finishes its pending requests makes the graceful shutdown time out for all protocols.
-//!   `engine/three::drain_closes_the_connections_of_all_three_protocols`.
+//!   `engine/three_protocols::drain_closes_the_connections_of_all_three_protocols`.
 //! - Each protocol has its own backpressure group, so its slow consumers and unprocessed messages pause only its own
 //!   publishers. A protocol passes its group when it opens a connection ([`EventStreamOpen`], [`WebSocketUpgrade`]),
 //!   accepts events ([`Outbox::admits`], [`Outbox::admitted`]) or sends a message to another core ([`Mail::group`]).
 //!   `shares::lane_outside_the_share_panics`,
-//!   `engine/pacing::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
-//!   `engine/pacing::slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits`,
-//!   `engine/pacing::paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed`.
+//!   `engine/backpressure::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
+//!   `engine/backpressure::slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits`,
+//!   `engine/backpressure::paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed`.
 //!
 //! # Order of callbacks
 //!
@@ -151,13 +151,13 @@
 //! - After any callback except [`Service::on_goodbye`], the engine calls `on_turn` before it sleeps. For callbacks that
 //!   come after the socket writes (steps 6 and 7), `on_turn` is called only in the next iteration. A callback that
 //!   comes after the socket writes must queue its output itself, because references to stored bytes expire at the end
-//!   of the iteration. `engine/traps::core_runs_another_iteration_without_sleeping_after_an_overflow`.
+//!   of the iteration. `engine/service_mistakes::core_runs_another_iteration_without_sleeping_after_an_overflow`.
 //! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_turn`, and
 //!   the engine calls `on_turn` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow callbacks.
 //! - Do not poll while waiting for backpressure to end: return [`Work::Idle`], and check [`Outbox::admits`] or
 //!   [`Post::ingest_room`] again in the next `on_turn`. After a check has reported backpressure, the engine wakes the
 //!   core when the backpressure may have eased.
-//!   `engine/pacing::publisher_paused_by_a_stalled_consumer_resumes_without_polling`.
+//!   `engine/backpressure::publisher_paused_by_a_stalled_consumer_resumes_without_polling`.
 //! - For a timer that does not belong to a connection, return the timer's deadline from [`Service::next_deadline`]. The
 //!   engine calls `on_turn` at a protocol's deadline, never early and at most one timer tick late.
 //!   `engine/deadlines::service_deadline_wakes_an_idle_core_once_and_on_time`.
@@ -188,7 +188,7 @@
 //! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] send a message even if the queue is full. Bypass
 //!   the queue limit only for a bounded number of messages: replies, or one request per connection. Send the reply to a
 //!   message from the ingest queue through the fan-out queue, and vice versa. A message that reports its size as zero
-//!   is never held back by a queue's size limit. `engine/pacing::mail_sent_without_a_capacity_check_panics`.
+//!   is never held back by a queue's size limit. `engine/backpressure::mail_sent_without_a_capacity_check_panics`.
 //! - In one event loop iteration, a core processes all waiting events for its consumers, but only a few hundred
 //!   messages of client input. Messages that arrive during an iteration wait for the next one.
 //!   `mailbox::later_batches_wait_for_the_next_iteration`.
@@ -201,10 +201,10 @@
 //!   thread's messages have the sender [`CoreId::OUTSIDE`], and the same ordering and size limits as messages between
 //!   cores. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
 //!   panic in one of them ends the process.
-//!   `engine/posts::mail_from_another_thread_arrives_in_order_and_respects_backpressure`.
+//!   `engine/poster::mail_from_another_thread_arrives_in_order_and_respects_backpressure`.
 //! - A graceful shutdown does not wait for background threads, and messages that are still queued when a core exits are
 //!   lost. To delay shutdown until a background thread replies, return false from [`Service::is_quiescent`] while the
-//!   reply is outstanding. `engine/posts::backpressure_from_a_core_ends_when_it_exits`.
+//!   reply is outstanding. `engine/poster::backpressure_from_a_core_ends_when_it_exits`.
 //! - The engine asks for a message's size ([`Mail::weight`]) only once, when the message is sent.
 //!   `mailbox::depth_uses_the_weight_at_sending`.
 //!
@@ -227,7 +227,7 @@
 //!   to close, and always before `on_gone`. A connection starts to close on a close frame, a forced disconnect, an
 //!   error, a 413 or 408 response, or a shutdown. If the protocol closes a connection itself, with
 //!   [`Outbox::end_event_stream`] or [`Outbox::cut`], `on_closing` is called only after that call has returned.
-//!   `engine/endings::service_gets_on_closing_and_on_gone_once_per_connection_not_per_request`.
+//!   `engine/close_notifications::service_gets_on_closing_and_on_gone_once_per_connection_not_per_request`.
 //! - The engine calls [`Service::on_gone`] when a connection is fully closed. `on_gone` is called once for each
 //!   connection that made at least one request. Calls with the [`ConnId`] of a closed connection do nothing.
 //!   `engine/http::abruptly_closed_connections_are_all_removed`.

@@ -199,7 +199,9 @@ fn parse_last_event_id(field: &[u8]) -> Option<ResumePosition> {
     let mut parts = text.rsplitn(3, ':');
     let (seq, epoch, session) = (parts.next()?, parts.next()?, parts.next()?);
     let ordinal = |digits: &str| {
-        digits.bytes().all(|b| b.is_ascii_digit()).then_some(())?;
+        if !digits.bytes().all(|b| b.is_ascii_digit()) {
+            return None;
+        }
         digits.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok())
     };
     let position = Position { epoch: ordinal(epoch)?, seq: ordinal(seq)? };

@@ -52,9 +52,9 @@ use crate::wire::http1::StreamFraming;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
+pub use crate::sessions::compat::root::*;
 use admin::Admin;
 use admin::lists::{AdminList, ListRequest};
-pub use compat::root::*;
 use endpoints::{SessionEndpoint, SessionRoute};
 use event::EventReader;
 use mail::decoded::{DecodedMail, MailForClients, MailForOwner, SizedMessage};

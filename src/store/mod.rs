@@ -177,7 +177,7 @@ impl OpenStore {
 #[cfg(test)]
 pub(crate) use worker::stepped::SteppedStore;
 
-pub use compat::root::*;
+pub use crate::store::compat::root::*;
 #[cfg(fuzzing)]
 pub use history::fuzzing::fuzz_stored_history;
 mod compat;

@@ -27,7 +27,7 @@ fn promtool_finds_no_problem_in_the_metrics() {
 #[ignore = "needs promtool"]
 fn promtool_understands_every_expression_of_the_dashboard() {
     let promtool = require::program("promtool");
-    let dashboard: Value = serde_json::from_str(include_str!("../../src/kit/grafana.json")).unwrap();
+    let dashboard: Value = serde_json::from_str(include_str!("../../src/deploy/grafana.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let targets = panels.flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
     let expressions = targets.map(|target| target["expr"].as_str().unwrap().replace("$__rate_interval", "1m"));

@@ -4,18 +4,18 @@ use crate::sources::{Source, assert_no_violations, load_generator_sources};
 
 /// The modules of each layer, from the bottom up. A module may import only from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["decode", "failure", "interrupt", "process", "progress", "transport", "units", "url"],
-    &["event", "output", "sources"],
-    &["arguments", "check", "shared"],
+    &["decode", "failure", "interrupt", "process_stats", "progress", "transport", "units", "url"],
+    &["event", "output", "source_addresses"],
+    &["arguments", "delivery_check", "run_state"],
     &["target"],
-    &["network"],
+    &["network_probe"],
     &["schedule"],
-    &["span"],
+    &["phase_stats"],
     &["latencies"],
     &["publishers"],
     &["consumers"],
     &["report"],
-    &["rig"],
+    &["harness"],
     &["scenario"],
 ];
 
@@ -47,7 +47,7 @@ fn upward_imports_and_unlisted_modules_are_reported() {
     for (path, text, expected) in [
         ("load/progress.rs", "use super::report::shown;", 1),
         ("load/event/session.rs", "use crate::load::arguments::SessionArgs;", 1),
-        ("load/delivery_check.rs", "use super::span::Span;", 1),
+        ("load/delivery_check.rs", "use super::phase_stats::PhaseStats;", 1),
         ("load/unlisted.rs", "", 1),
         ("load/report/html.rs", "use super::figure::Figure; use crate::load::failure::Failure;", 0),
     ] {

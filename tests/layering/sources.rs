@@ -52,13 +52,13 @@ pub(crate) fn collect_rust_files(folder: &Path, files: &mut Vec<PathBuf>) {
 }
 
 impl Source {
-    /// `relay/filter.rs` → `relay`; `limits.rs` → `limits`.
+    /// `relay/error.rs` → `relay`; `main.rs` → `main`.
     pub(crate) fn top_level_module(&self) -> &str {
         let first = self.path.split('/').next().unwrap();
         first.strip_suffix(".rs").unwrap_or(first)
     }
 
-    /// `relay/filter.rs` → `["relay", "filter"]`.
+    /// `relay/error.rs` → `["relay", "error"]`.
     pub(crate) fn module_path(&self) -> Vec<String> {
         let parts = self.path.trim_end_matches(".rs").split('/').map(str::to_owned);
         parts.filter(|part| part != "mod" && part != "lib" && part != "main").collect()

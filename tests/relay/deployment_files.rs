@@ -8,8 +8,8 @@ use std::process::{Command, Output};
 
 use crate::support::{Http, Relay, request, require};
 
-const DASHBOARD: &str = include_str!("../../src/kit/grafana.json");
-const ALERTS: &str = include_str!("../../src/kit/alerts.yaml");
+const DASHBOARD: &str = include_str!("../../src/deploy/grafana.json");
+const ALERTS: &str = include_str!("../../src/deploy/alerts.yaml");
 
 /// Metrics of the relay's own that the dashboard leaves out, and why.
 const LEFT_OUT: &[(&str, &str)] = &[
@@ -122,7 +122,7 @@ fn every_metric_is_on_the_dashboard_or_left_out_for_a_reason() {
 
 #[test]
 fn every_file_is_printed_or_written_and_none_is_overwritten() {
-    let directory = crate::support::scratch_path("kit");
+    let directory = crate::support::scratch_path("generated");
     for (arguments, files) in FILES {
         let printed = generate(arguments);
         assert!(printed.status.success() && printed.stderr.is_empty(), "{printed:?}");

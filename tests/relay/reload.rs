@@ -314,7 +314,7 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
     let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate", "principal-connections"]);
     // `affinity.rs` tests the session affinity.
     let tested = tested.chain(["session-affinity"]);
-    // `tls.rs` tests the certificate, and `tests/auth` the `[auth]` table.
+    // `tls/mod.rs` tests the certificate, and `tests/auth` the `[auth]` table.
     assert_eq!(
         reloadable,
         tested.chain(["tls-cert", "tls-key", "tls-ca", "admin-token", "admin-token-file"]).collect()
@@ -325,7 +325,7 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
 fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
     let runtime = system_scratch_path("run");
     fs::create_dir_all(runtime.join("aep-relay")).unwrap();
-    let unit = include_str!("../../src/kit/aep-relay.service").replace("%t", runtime.to_str().unwrap());
+    let unit = include_str!("../../src/deploy/aep-relay.service").replace("%t", runtime.to_str().unwrap());
     let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
     let file = runtime.join("config.toml");
     let environment = |options: &mut Options| {

@@ -1,5 +1,5 @@
 //! The watch page as an answer: who gets it, and what it says of itself. What is on it is tried in a browser
-//! (`tests/interop/watch.rs`).
+//! (`tests/interop/watch/mod.rs`).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -2,7 +2,7 @@
 //! the core's limited number of compressors.
 //!
 //! An *offset* counts the uncompressed bytes that a protocol has pushed to a group of consumers. The marks of those
-//! pushes are offsets (`protocol/broadcast_group.rs`).
+//! pushes are offsets (`protocol/broadcast_group/mod.rs`).
 
 use std::collections::VecDeque;
 

@@ -15,7 +15,7 @@ pub(in crate::engine) struct WakeCondition(u8);
 impl WakeCondition {
     /// Capacity in the receive budget.
     pub(in crate::engine) const RECEIVING: Self = Self(1 << GROUPS);
-    /// The end of a round; see `connections/publish_ordering.rs`.
+    /// The end of a round; see `connections/publish_ordering/mod.rs`.
     pub(in crate::engine) const ROUND: Self = Self(2 << GROUPS);
 
     /// Returns the condition that the backpressure of `group` eases.

@@ -33,7 +33,7 @@ struct MetricFamily<'a> {
 
 #[test]
 fn the_metrics_reference_page_is_current() {
-    check_page("docs/reference/metrics.md", "src/ops/metrics.rs", &render_page());
+    check_page("docs/reference/metrics.md", "src/ops/metrics/mod.rs", &render_page());
 }
 
 fn render_page() -> String {

@@ -55,7 +55,7 @@ pub struct SubRef {
 slab_key!(SubRef);
 
 /// A core's outgoing messages in order, each with its destination, which may be the same core. Components append to
-/// this queue and `relay/mail_dispatch.rs` sends it, so that no component borrows another.
+/// this queue and `relay/mail_dispatch/mod.rs` sends it, so that no component borrows another.
 pub type RelayMailQueue = VecDeque<(CoreId, RelayMail)>;
 
 /// A message between the relays of two cores, or between the components of one.

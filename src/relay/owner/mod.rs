@@ -386,7 +386,7 @@ impl Owner {
         if let Some(archive) = &mut self.archive {
             archive.on_batch_started();
         } else if self.cluster.is_none() {
-            // All owners number their events from one sequence, as an archive does (`relay/cursor.rs`).
+            // All owners number their events from one sequence, as an archive does (`relay/cursor/mod.rs`).
             self.arrival = self.arrival.max(self.shared.take_ticks(batch.batch.len()));
         }
         self.arrival = self.arrival.max(batch.arrival);

@@ -1,6 +1,6 @@
 //! Reads past events, for replays and for `GET /history` (protocol §3, §10, §11).
 //!
-//! The same code reads every [`EventStore`]: an owner's memory (`memory.rs`) and the *archive*, which is `history.db`
+//! The same code reads every [`EventStore`]: an owner's memory (`memory/mod.rs`) and the *archive*, which is `history.db`
 //! or a NATS stream. `router.rs` chooses the store for each page, and `gap.rs` decides who is told of lost events.
 //! Stores agree on arrival numbers and sort keys, so a read can change between them at any event.
 //!

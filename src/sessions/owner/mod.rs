@@ -5,12 +5,12 @@
 //! | `state.rs` | the state that all files here share |
 //! | `session_table/` | the session table, logs and attached streams |
 //! | `posts.rs`, `control.rs` | posted events, and the control events among them |
-//! | `routing.rs`, `matching.rs` | routing of an event to logs and streams |
+//! | `routing/mod.rs`, `matching.rs` | routing of an event to logs and streams |
 //! | `routing/admission.rs` | duplicates and full subscriptions |
 //! | `routing/live_streams.rs` | sending events to live streams, after their commit if they are tracked |
-//! | `subscriptions.rs`, `acks.rs` | subscriptions; acks and nacks |
+//! | `subscriptions/mod.rs`, `acks.rs` | subscriptions; acks and nacks |
 //! | `log_reader.rs`, `replays.rs`, `history.rs` | streams that catch up, replays from a cursor, and reading the log |
-//! | `attempts.rs`, `attempts/` | retries, dead letters, work queues and workers |
+//! | `attempts/mod.rs`, `attempts/` | retries, dead letters, work queues and workers |
 //! | `lifecycle.rs`, `timeouts.rs` | opening and ending sessions; timeouts, dormancy and expiry |
 //! | `admin_queries.rs` | replies to admin queries |
 //! | `ledger/` | uncommitted database changes and the requests that wait for them |

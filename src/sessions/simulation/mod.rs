@@ -3,7 +3,7 @@
 //!
 //! | File | Contents |
 //! |---|---|
-//! | `world.rs`, `world/` | the random actions |
+//! | `world/mod.rs`, `world/` | the random actions |
 //! | `sse_client.rs` | a client that parses a stream |
 //! | `model.rs`, `log_checks.rs`, `delivery_checks.rs` | the record of requests and responses, and the checks on it |
 //!

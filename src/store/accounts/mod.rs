@@ -1,8 +1,8 @@
 //! The account database: users, their tokens and keys, and their devices, in SQLite or PostgreSQL.
 //!
 //! - Cores submit queries (`query.rs`), and other threads submit operations (`management.rs`), through `handle.rs`.
-//! - A dedicated thread (`worker.rs`) serves accounts in turn (`fairness.rs`).
-//! - `database.rs` implements the operations with the SQL in `statements.rs`. The CLI uses it directly.
+//! - A dedicated thread (`worker/mod.rs`) serves accounts in turn (`fairness.rs`).
+//! - `database/mod.rs` implements the operations with the SQL in `statements.rs`. The CLI uses it directly.
 //! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.
 
 mod database;

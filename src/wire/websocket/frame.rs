@@ -1,7 +1,7 @@
 //! Decodes the headers of client frames, and encodes server frames (RFC 6455 §5).
 //!
 //! The relay queues every message as one unmasked, unfragmented frame, so a write queue can be truncated at any frame
-//! boundary ([`frame_len`]). `message.rs` reassembles incoming messages.
+//! boundary ([`frame_len`]). `message/mod.rs` reassembles incoming messages.
 
 use super::close::{CloseCode, WebSocketError};
 use crate::wire::Decoded;

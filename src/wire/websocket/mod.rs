@@ -3,7 +3,7 @@
 //! [`handshake`] validates the upgrade request. [`frame`] decodes frame headers and encodes outgoing frames.
 //! [`message`] reassembles messages, and [`close`] defines close codes and errors.
 //!
-//! Reserved bits are errors, except the compression bit once permessage-deflate is negotiated (`wire/deflate.rs`). The
+//! Reserved bits are errors, except the compression bit once permessage-deflate is negotiated (`wire/deflate/mod.rs`). The
 //! engine handles errors and timeouts.
 
 pub mod close;

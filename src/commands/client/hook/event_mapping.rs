@@ -1,4 +1,4 @@
-//! Maps hooks to events (AEP-0002 Annex A). Hooks that ask the user something are in `question.rs` and
+//! Maps hooks to events (AEP-0002 Annex A). Hooks that ask the user something are in `question/mod.rs` and
 //! `terminal_question.rs`.
 
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! `aep-relay hook`: publishes a coding agent's hooks as events, and returns the answers to its questions.
 //!
-//! The agent starts one process per hook, so the processes of a session share a locked file (`session.rs`).
-//! `event_mapping.rs` and `question.rs` turn a hook into an event; `content.rs` and `redaction.rs` decide what it reveals.
-//! Events wait in `backlog.rs` until `delivery.rs` has sent them. A relay routes a session's commands to one connection
+//! The agent starts one process per hook, so the processes of a session share a locked file (`session/mod.rs`).
+//! `event_mapping.rs` and `question/mod.rs` turn a hook into an event; `content.rs` and `redaction/mod.rs` decide what it reveals.
+//! Events wait in `backlog/mod.rs` until `delivery.rs` has sent them. A relay routes a session's commands to one connection
 //! only, so one background process (`listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the
 //! agent's settings, after `token_probe.rs` has tried the token. `agents.rs` holds what differs between agents.
 //! `routing.rs` decides where a question is asked, from the input that `presence.rs` sees. `shared_question.rs` lets

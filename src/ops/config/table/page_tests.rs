@@ -13,7 +13,7 @@ flag without `--`, such as `max-body`; only `--config` has no key. A setting nee
 
 #[test]
 fn the_settings_reference_page_is_current() {
-    check_page("docs/reference/settings.md", "src/ops/config/table.rs", &render_page());
+    check_page("docs/reference/settings.md", "src/ops/config/table/mod.rs", &render_page());
 }
 
 fn render_page() -> String {

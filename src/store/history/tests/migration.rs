@@ -21,7 +21,8 @@ fn unpack_released_files(change: &str) -> TemporaryDirectory {
     let directory = TemporaryDirectory::new();
     fs::create_dir(&directory.0).unwrap();
     for name in [HISTORY_FILE, LOG_FILE] {
-        let packed = fs::read(format!("{}/tests/relay/stored/5752bb7/{name}.gz", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        let packed =
+            fs::read(format!("{}/tests/relay/stored_history/5752bb7/{name}.gz", env!("CARGO_MANIFEST_DIR"))).unwrap();
         std::io::copy(&mut GzDecoder::new(&packed[..]), &mut fs::File::create(directory.0.join(name)).unwrap())
             .unwrap();
     }

@@ -1,6 +1,6 @@
 //! Reads the TOML configuration file, whose keys are the flag names.
 //!
-//! The only table is `[auth]` (`file/auth.rs`). Values are converted to text and parsed like flags. Unknown and
+//! The only table is `[auth]` (`file/auth/mod.rs`). Values are converted to text and parsed like flags. Unknown and
 //! repeated keys are errors. These errors give the file and line but not the value, which could be a misplaced secret.
 
 mod auth;

@@ -1,5 +1,5 @@
 //! Schedules socket writes: responses first, then consumers from the smallest [`Audience`] to the largest, which share
-//! a budget (`flush/budget.rs`). Each list is FIFO. `output.rs` makes the calls.
+//! a budget (`flush/budget.rs`). Each list is FIFO. `output/mod.rs` makes the calls.
 //!
 //! - That order decides who gets the budget. With io_uring, small writes are submitted together, so a large write to
 //!   a small audience can reach its socket before a small response of the same flush.

@@ -12,7 +12,7 @@ mod links;
 mod many_sessions;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, reason = "the cluster suite uses the rest")]
-#[path = "../cluster/nats.rs"]
+#[path = "../../cluster/nats.rs"]
 mod nats;
 mod nonconforming_events;
 mod open_questions;

@@ -1,5 +1,5 @@
 //! `aep-relay setup` and `aep-relay doctor` in temporary home directories without a service manager.
-//! `codex/setup.rs` runs them with the real systemd.
+//! `codex/setup/mod.rs` runs them with the real systemd.
 
 pub mod doctor;
 mod failures;

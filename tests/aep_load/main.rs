@@ -3,33 +3,21 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
-#[path = "aep_load/capacity.rs"]
 mod capacity;
-#[path = "aep_load/devices.rs"]
 mod devices;
-#[path = "aep_load/histograms.rs"]
 mod histograms;
-#[path = "aep_load/negotiation.rs"]
 mod negotiation;
-#[path = "aep_load/proxy.rs"]
 mod proxy;
-#[path = "aep_load/reference.rs"]
 mod reference;
-#[path = "aep_load/schedule.rs"]
 mod schedule;
-#[path = "aep_load/sessions.rs"]
 mod sessions;
-#[path = "aep_load/shaping.rs"]
 mod shaping;
-#[path = "aep_load/sources.rs"]
 mod sources;
-#[path = "aep_load/stalled.rs"]
 mod stalled;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
+#[path = "../support/mod.rs"]
 mod support;
-#[path = "aep_load/targets.rs"]
 mod targets;
-#[path = "aep_load/trace.rs"]
 mod trace;
 
 use std::io::{BufRead, BufReader, Read, Write};

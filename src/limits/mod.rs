@@ -1,10 +1,10 @@
 //! All configurable limits, with their units, their defaults and what a client sees when it reaches one.
 //!
-//! `ops/config.rs` builds one [`Limits`] value. The engine and the protocols read only that and
+//! `ops/config/mod.rs` builds one [`Limits`] value. The engine and the protocols read only that and
 //! `limits/core_settings.rs`. Fixed memory limits are constants in this module. [`Limits::memory_budget`] adds up the
 //! memory that all limits allow.
 //!
-//! `ops/config.rs` and the assertions in this module keep the limits consistent with each other:
+//! `ops/config/mod.rs` and the assertions in this module keep the limits consistent with each other:
 //!
 //! - A request body is at most `MESSAGE_BYTES_MAX` long, so that offsets into it fit in 32 bits.
 //! - The largest allowed message fits in the receive buffers (`receiving_bytes_max`).
@@ -20,10 +20,10 @@ mod devices;
 use std::fmt;
 use std::time::Duration;
 
+pub use crate::limits::compat::root::*;
 pub use crate::limits::devices::{
     DEVICE_BODY_BYTES_MAX, DEVICE_NAME_BYTES_MAX, DEVICE_TEXT_BYTES_MAX, DeviceLimits, REGISTRATION_BYTES_MAX,
 };
-pub use compat::root::*;
 
 /// The configurable limits. Counts and sizes are at least 1.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Resolves flags, environment variables and the configuration file into a [`Config`].
 //!
-//! A flag overrides a variable, and a variable overrides the file. An empty variable counts as unset. `table.rs`
-//! defines the settings, `setting.rs` reads one of them, `command.rs` defines the subcommands, and `reload.rs` compares
+//! A flag overrides a variable, and a variable overrides the file. An empty variable counts as unset. `table/mod.rs`
+//! defines the settings, `setting/mod.rs` reads one of them, `command/mod.rs` defines the subcommands, and `reload.rs` compares
 //! a new configuration with the running one.
 //!
-//! A [`Config`] satisfies every relation between limits that `limits.rs` states. A value that breaks one is refused
+//! A [`Config`] satisfies every relation between limits that `limits/mod.rs` states. A value that breaks one is refused
 //! with exit status 2, never adjusted. Errors never contain a secret.
 
 mod accounts;
