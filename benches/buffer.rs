@@ -35,7 +35,9 @@ fn bench_admit(c: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     for (name, scatter) in [("in_order", 0), ("out_of_order", 5000)] {
         group.bench_function(name, |b| {
-            let (mut pool, mut buffer, mut number) = (pool(), SessionBuffer::default(), 0);
+            let mut pool = pool();
+            let mut buffer = SessionBuffer::default();
+            let mut number = 0;
             b.iter(|| {
                 number += 1;
                 black_box(buffer.admit(&mut pool, &event(number, scatter), EVENTS_MAX))
@@ -43,7 +45,9 @@ fn bench_admit(c: &mut Criterion) {
         });
     }
     group.bench_function("duplicate", |b| {
-        let (mut pool, mut buffer, mut arrival) = (pool(), SessionBuffer::default(), 0);
+        let mut pool = pool();
+        let mut buffer = SessionBuffer::default();
+        let mut arrival = 0;
         b.iter(|| {
             arrival += 1;
             let copy = NewEvent { arrival, ..event(arrival % 1000, 0) };
@@ -52,7 +56,8 @@ fn bench_admit(c: &mut Criterion) {
     });
     group.bench_function("directory_500_sessions", |b| {
         let names: Vec<String> = (0..500).map(|number| format!("session-{number}")).collect();
-        let (mut directory, mut number) = (Directory::new(pool(), 1000, 1), 0);
+        let mut directory = Directory::new(pool(), 1000, 1);
+        let mut number = 0;
         b.iter(|| {
             number += 1;
             let name = &names[number as usize * 7 % names.len()];
@@ -63,7 +68,8 @@ fn bench_admit(c: &mut Criterion) {
 }
 
 fn bench_replay(c: &mut Criterion) {
-    let (mut pool, mut buffer) = (pool(), SessionBuffer::default());
+    let mut pool = pool();
+    let mut buffer = SessionBuffer::default();
     for number in 1..=EVENTS_MAX as u64 {
         buffer.admit(&mut pool, &event(number, 5000), EVENTS_MAX).expect("room for the bench");
     }
@@ -72,7 +78,8 @@ fn bench_replay(c: &mut Criterion) {
     group.bench_function("pages_of_64_kib", |b| {
         let mut scratch = Vec::new();
         b.iter(|| {
-            let (mut cursor, mut bytes) = (ReplayCursor::everything(buffer.marks()), 0);
+            let mut cursor = ReplayCursor::everything(buffer.marks());
+            let mut bytes = 0;
             loop {
                 let end = buffer.page(&pool, cursor, u64::MAX, 64 << 10, &mut scratch, &mut |stored| {
                     bytes += stored.raw.len();

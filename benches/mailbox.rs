@@ -88,7 +88,8 @@ impl PingPongService {
     }
 
     fn send(&self, out: Out<'_>, hops: u64) {
-        let (to, ball) = (self.partner(out), PingPongMail::Ball { hops });
+        let to = self.partner(out);
+        let ball = PingPongMail::Ball { hops };
         if self.mode == Mode::Ingest {
             out.mail_ingest_reserved(to, ball);
         } else {

@@ -214,7 +214,8 @@ impl BareServer {
     /// Handles a connection's complete requests or frames, and keeps the rest. Returns false if it must be closed.
     fn on_input(&mut self, index: usize, bytes: &mut [u8]) -> bool {
         let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return false };
-        let (role, mut kept) = (connection.role, std::mem::take(&mut connection.input));
+        let role = connection.role;
+        let mut kept = std::mem::take(&mut connection.input);
         let mut handle = |input: &mut [u8]| match role {
             Role::Http => self.handle_requests(index, input),
             Role::WebSocketPublisher => self.handle_frames(index, input),
@@ -357,7 +358,9 @@ impl BareServer {
     /// Writes to all consumers through io_uring.
     fn submit_to_all(&mut self, frames: &Frames) {
         let Some(ring) = &mut self.ring else { return };
-        let (mut indices, mut sends, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        let mut indices = Vec::new();
+        let mut sends = Vec::new();
+        let mut results = Vec::new();
         for &index in &self.consumers {
             let Some(connection) = &mut self.connections[index] else { continue };
             let bytes = if connection.role == Role::WebSocket { &frames.websocket } else { &frames.event_stream };
@@ -436,8 +439,8 @@ impl Frames {
 
 /// Appends an SSE event as one HTTP chunk.
 fn push_event(out: &mut Vec<u8>, event: &[u8], session: &[u8]) {
-    let (kind, seq) =
-        (bytes_between(event, &TYPE, b'"').unwrap_or_default(), bytes_between(event, &SEQ, b',').unwrap_or_default());
+    let kind = bytes_between(event, &TYPE, b'"').unwrap_or_default();
+    let seq = bytes_between(event, &SEQ, b',').unwrap_or_default();
     let pieces: [&[u8]; 9] = [b"id: ", session, b":0:", seq, b"\nevent: ", kind, b"\ndata: ", event, b"\n\n"];
     let bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
     // Writing to a `Vec` cannot fail.

@@ -214,7 +214,8 @@ impl Chart {
         area.draw(&Text::new(self.title.clone(), (MARGIN, top + 4), title))?;
         let greatest = self.bars.iter().map(|bar| bar.greatest.max(bar.ratio)).fold(1.0, f64::max);
         let place = |ratio: f64| LEFT + (ratio / greatest * f64::from(RIGHT - LEFT)).round() as i32;
-        let (first, last) = (top + HEADING, top + HEADING + self.bars.len() as i32 * ROW);
+        let first = top + HEADING;
+        let last = top + HEADING + self.bars.len() as i32 * ROW;
         let step = tick_spacing(greatest);
         for tick in (0..).map(|count| f64::from(count) * step).take_while(|tick| *tick <= greatest) {
             let x = place(tick);

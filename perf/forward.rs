@@ -111,7 +111,9 @@ impl Forwarder {
             stream.set_nodelay(true)?;
             let token = Token(self.devices.len());
             self.poll.registry().register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
-            let (socket, input, peers) = (BareSocket::new(stream), Vec::new(), Vec::new());
+            let socket = BareSocket::new(stream);
+            let input = Vec::new();
+            let peers = Vec::new();
             self.devices.push(Some(Device { socket, stage: Stage::Http, input, peers }));
         }
     }

@@ -77,7 +77,8 @@ async fn publish(
     bytes: usize,
     end: Instant,
 ) -> Result<u32, async_nats::Error> {
-    let (payload, mut records) = (Bytes::from(vec![b'x'; bytes.max(1)]), 0);
+    let payload = Bytes::from(vec![b'x'; bytes.max(1)]);
+    let mut records = 0;
     while Instant::now() < end {
         context.publish(subject.clone(), payload.clone()).await?.await?;
         records += 1;

@@ -44,8 +44,8 @@ pub(crate) fn draw_latency_by_load(
     };
     let (left, right) = range(points().map(|point| point.load).collect());
     let (low, high) = range(points().map(|point| point.micros).chain(limit).collect());
-    let ((bold_loads, light_loads), (bold_times, light_times)) =
-        (log_grid_lines(left, right), log_grid_lines(low, high));
+    let (bold_loads, light_loads) = log_grid_lines(left, right);
+    let (bold_times, light_times) = log_grid_lines(low, high);
     let mut chart = chart_builder(area).build_cartesian_2d(
         (left..right).log_scale().with_key_points(bold_loads).with_light_points(light_loads),
         (low..high).log_scale().with_key_points(bold_times).with_light_points(light_times),
@@ -82,7 +82,8 @@ fn format_with_suffix(value: f64, suffixes: [&str; 3]) -> String {
 
 /// Adds a margin to a range and widens it to at least a decade, so that it contains a label.
 pub(crate) fn padded_range(least: f64, greatest: f64) -> (f64, f64) {
-    let (low, high) = (least / 1.4, greatest * 1.6);
+    let low = least / 1.4;
+    let high = greatest * 1.6;
     let widened = (10.0 * low / high).sqrt().max(1.0);
     (low / widened, high * widened)
 }

@@ -60,12 +60,14 @@ fn measure(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
     let mut drop = connection.prepare("DELETE FROM event WHERE session = 1 AND sequence = ?1")?;
     let posted = "x".repeat(arguments.size);
     let mut commits = Histogram::<u64>::new(3)?;
-    let (began, mut last) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut last = 0;
     while began.elapsed() < arguments.duration {
         let commit = Instant::now();
         connection.execute_batch("BEGIN IMMEDIATE")?;
         for sequence in last + 1..=last + arguments.group {
-            let (id, time) = (format!("01234567-0-{sequence}"), 1_790_000_000_000_i64 + sequence);
+            let id = format!("01234567-0-{sequence}");
+            let time = 1_790_000_000_000_i64 + sequence;
             save.execute(params![sequence, id, time, posted])?;
             track.execute(params![sequence, id, time])?;
             if arguments.settle && sequence > arguments.group {

@@ -105,7 +105,8 @@ impl<'a> Harness<'a> {
         let mut shared = RunState::new(run, sessions);
         shared.session_prefix.clone_from(&common.session_prefix);
         shared.replay = trace.map(|trace| Arc::new(TraceReplay::new(trace, run, &common.session_prefix, sessions)));
-        let (target, shared) = (Arc::new(target), Arc::new(shared));
+        let target = Arc::new(target);
+        let shared = Arc::new(shared);
         Ok(Self { target, shared, sessions, common, idle_network: OnceCell::new(), early_failure: RefCell::default() })
     }
 
@@ -273,8 +274,11 @@ impl<'a> Harness<'a> {
             pace.duration
         });
         self.shared.longest_read_pass.store(0, Ordering::Relaxed);
-        let (failed, done) = (AtomicBool::new(false), AtomicBool::new(false));
-        let (target, shared, is_done) = (&*self.target, &*self.shared, &done);
+        let failed = AtomicBool::new(false);
+        let done = AtomicBool::new(false);
+        let target = &*self.target;
+        let shared = &*self.shared;
+        let is_done = &done;
         let round_trip = network.unwrap_or_default().round_trip;
         let (published, publisher_time, congestion) = std::thread::scope(|scope| {
             let watcher = network.map(|idle| scope.spawn(move || Congestion::watch(target, idle, shared, is_done)));
@@ -422,7 +426,8 @@ impl<'a> Harness<'a> {
 
     /// Returns a failure if the server has ended every consumer's connection.
     fn detect_all_disconnected(&self) -> Option<Failure> {
-        let (ended, open) = (&self.shared.ended, &self.shared.open);
+        let ended = &self.shared.ended;
+        let open = &self.shared.open;
         let all = ended.load(Ordering::SeqCst) >= open.load(Ordering::SeqCst);
         all.then(|| Failure::Stuck("the server ended every connection".into()))
     }
@@ -474,7 +479,9 @@ impl<'a> Harness<'a> {
         self.common.progress.update(share(), || {
             let count = |count: &AtomicU64| format_number(count.load(Ordering::Relaxed) as f64);
             let RunState { open, sent, delivered, .. } = &*self.shared;
-            let (open, sent, delivered) = (count(open), count(sent), count(delivered));
+            let open = count(open);
+            let sent = count(sent);
+            let delivered = count(delivered);
             format!("{doing}; consumers {open}, events {sent}, deliveries {delivered}")
         });
         Ok(())

@@ -57,7 +57,8 @@ impl Congestion {
         let before = TcpSegmentCounts::read();
         let mut probes = Vec::new();
         while !done.load(Ordering::SeqCst) {
-            let (due, sent) = (shared.due.load(Ordering::SeqCst), shared.sent.load(Ordering::SeqCst));
+            let due = shared.due.load(Ordering::SeqCst);
+            let sent = shared.sent.load(Ordering::SeqCst);
             std::thread::park_timeout(BEHIND);
             let is_behind =
                 shared.delivered.load(Ordering::SeqCst) < due || shared.answered.load(Ordering::SeqCst) < sent;
@@ -82,7 +83,8 @@ fn connect_time(target: &Target) -> Option<Duration> {
     if matches!(target.address, ListenAddress::Unix(_)) {
         return None;
     }
-    let (before, began) = (process_stats::current_thread_time(), Instant::now());
+    let before = process_stats::current_thread_time();
+    let began = Instant::now();
     match target.connect_with_timeout(PROBE_TIMEOUT) {
         // Time spent waiting for a CPU is not the network's.
         Ok(_) => Some(began.elapsed().saturating_sub(process_stats::current_thread_time().since(before).waiting)),

@@ -33,7 +33,8 @@ struct ProgressState {
 
 impl Default for Progress {
     fn default() -> Self {
-        let (bar, now) = (ProgressBar::hidden(), Instant::now());
+        let bar = ProgressBar::hidden();
+        let now = Instant::now();
         Self {
             bar,
             began: now,

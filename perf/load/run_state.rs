@@ -203,7 +203,8 @@ impl RunState {
 
     /// Records a non-fatal problem.
     pub(crate) fn record_problem(&self, what: impl Into<String>) {
-        let (what, mut problems) = (what.into(), self.problems.lock());
+        let what = what.into();
+        let mut problems = self.problems.lock();
         if problems.len() < PROBLEMS_MAX && !problems.contains(&what) {
             problems.push(what);
         }

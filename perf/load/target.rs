@@ -264,7 +264,8 @@ impl Target {
 
     /// Returns the number of events that the relay holds for each session.
     pub(crate) fn buffered_events(&self) -> Result<HashMap<String, u64>, Failure> {
-        let (mut counts, mut path) = (HashMap::new(), "/history".to_owned());
+        let mut counts = HashMap::new();
+        let mut path = "/history".to_owned();
         loop {
             let page = self.get("GET /history", &path, "\"sessions\":")?;
             let page: serde_json::Value = serde_json::from_str(&page)
@@ -364,7 +365,8 @@ impl Target {
         let wrong_protocol =
             || Failure::WrongProtocol(format!("{} sent an unexpected response to {request}", self.authority));
         let (head, mut rest) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(wrong_protocol)?;
-        let (mut framing, mut body) = (head.body_decoder().map_err(|_| wrong_protocol())?, Vec::new());
+        let mut framing = head.body_decoder().map_err(|_| wrong_protocol())?;
+        let mut body = Vec::new();
         while !rest.is_empty() && !framing.is_done() {
             body.extend_from_slice(framing.next_content(&mut rest).map_err(|_| wrong_protocol())?);
         }

@@ -85,7 +85,9 @@ mod tests {
                     for (written_path, base_path) in paths {
                         let authority = format!("{written_host}{written_port}");
                         let url = format!("{scheme}{authority}{written_path}");
-                        let (is_secure, host, base_path) = (default_port == 443, host.into(), base_path.into());
+                        let is_secure = default_port == 443;
+                        let host = host.into();
+                        let base_path = base_path.into();
                         assert_eq!(
                             ServerUrl::parse(&url),
                             Ok(ServerUrl { is_secure, host, port, authority, base_path })

@@ -106,7 +106,9 @@ impl AccountCall {
         watched: &Arc<RelayHandles>,
     ) -> Result<(), Response> {
         let accounts = accounts.ok_or_else(|| not_found("the device relay is off; start the relay with --devices"))?;
-        let (route, limit, watched) = (self.route, self.range.limit - 1, Arc::clone(watched));
+        let route = self.route;
+        let limit = self.range.limit - 1;
+        let watched = Arc::clone(watched);
         let operation = self.parse_operation(body)?;
         let change = describe_for_log(&operation);
         let reply = move |result: Option<ManagementResult>| {

@@ -73,7 +73,10 @@ pub(super) struct ListCollector {
 impl ListCollector {
     fn new(kind: ListKind, which: ConnectionFilter, limit: usize, cores: usize) -> Self {
         let cores = u16::try_from(cores).unwrap_or(u16::MAX);
-        let (core, from, number, bytes) = (0, 0, 0, 0);
+        let core = 0;
+        let from = 0;
+        let number = 0;
+        let bytes = 0;
         Self {
             kind,
             which,

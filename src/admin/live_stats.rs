@@ -47,8 +47,10 @@ pub(super) struct StatsHistory {
 impl StatsHistory {
     pub(super) fn new(watched: &RelayHandles) -> Self {
         let cores: Vec<_> = (0..watched.cores).map(|core| watched.metrics.core(core)).collect();
-        let (busy, delivered) = (vec![0; cores.len()], vec![0; Histogram::ENDS_US.len() + 1]);
-        let (seconds, busy_percent) = (VecDeque::with_capacity(SECONDS), busy.clone());
+        let busy = vec![0; cores.len()];
+        let delivered = vec![0; Histogram::ENDS_US.len() + 1];
+        let seconds = VecDeque::with_capacity(SECONDS);
+        let busy_percent = busy.clone();
         Self { seconds, cores, counted: [0; COUNTED.len()], delivered, busy, busy_percent, at: 0 }
     }
 

@@ -186,7 +186,8 @@ impl AdminListener {
 
     /// Reloads the settings on a separate thread, because reading files blocks.
     fn reload(&self, out: &mut dyn Outbox, conn: ConnId) {
-        let (watched, send) = (Arc::clone(&self.watched), self.watched.mail_sender());
+        let watched = Arc::clone(&self.watched);
+        let send = self.watched.mail_sender();
         let work = move || {
             let outcome = watched.steering.reload();
             let done = if outcome.is_ok() { AdminOutcome::Done } else { AdminOutcome::Refused };

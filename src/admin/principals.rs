@@ -29,8 +29,9 @@ struct PrincipalList<'a> {
 
 /// Builds the list, or the refusal of an invalid parameter.
 pub(super) fn list_response(table: &PrincipalTable, target: Target<'_>) -> Result<Response, Response> {
-    let (sort, search, count) =
-        (query_parameter(target, "sort")?, query_parameter(target, "q")?, parse_page_size(target)?);
+    let sort = query_parameter(target, "sort")?;
+    let search = query_parameter(target, "q")?;
+    let count = parse_page_size(target)?;
     let Some((_, measure)) = SORT_KEYS.iter().find(|(name, _)| sort.as_ref().is_none_or(|sort| sort == name)) else {
         return Err(bad_request(format!("sort: must be one of {}", SORT_KEYS.map(|(name, _)| name).join(", "))));
     };

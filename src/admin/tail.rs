@@ -69,7 +69,9 @@ impl TailStream {
         }
         head.push_str("\r\n");
         let state = Arc::<TailState>::default();
-        let (send, address, shared) = (watched.mail_sender(), watched.address.clone(), Arc::clone(&state));
+        let send = watched.mail_sender();
+        let address = watched.address.clone();
+        let shared = Arc::clone(&state);
         let engine = watched.engine.clone();
         spawn("admin-tail", move || {
             let forward = |messages: Vec<u8>| {

@@ -21,7 +21,8 @@ impl<'a> JwtClaims<'a> {
 
     /// Returns the claim with this name. A dot is either part of a member's name, as in a URL, or leads into an object.
     pub(super) fn find(self, name: &str) -> Result<Option<Value<'a>>, AmbiguousClaim> {
-        let (mut found, mut pending) = (None, vec![(self.0, name)]);
+        let mut found = None;
+        let mut pending = vec![(self.0, name)];
         while let Some((object, name)) = pending.pop() {
             for member in object.members() {
                 let Some(rest) = json::unescape(member.name).ok().and_then(|own| name.strip_prefix(&*own)) else {

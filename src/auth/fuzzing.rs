@@ -60,7 +60,8 @@ fn check_literal_subject(settings: &ClaimSettings, subject: &str) {
     }
     let principal =
         evaluate_grants(settings, &claims.finish()).expect("the token is admitted").principal(Default::default());
-    let (grants, prefix) = (ActivityGrants::for_principal(&principal), format!("{subject}/"));
+    let grants = ActivityGrants::for_principal(&principal);
+    let prefix = format!("{subject}/");
     assert!(!principal.inspect && grants.read.is_empty() && grants.command.is_empty() && grants.erase.is_empty());
     let is_usable = !subject.is_empty() && !subject.contains(char::is_control);
     for session in [&format!("{prefix}s1"), &prefix.replace('*', "x"), subject, "other/s1"] {

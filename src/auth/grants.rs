@@ -25,7 +25,9 @@ impl TokenGrants {
         if object.kind != Kind::Object {
             return Err("the grants must be an object that maps grant names, such as read, to values".to_owned());
         }
-        let (mut activity, mut inspect, mut tenants) = (ActivityGrants::default(), false, TenantGrant::NONE);
+        let mut activity = ActivityGrants::default();
+        let mut inspect = false;
+        let mut tenants = TenantGrant::NONE;
         let mut seen = BTreeSet::new();
         for member in object.members() {
             let value = member.value;

@@ -47,7 +47,8 @@ pub(super) struct RefreshHandle {
 impl RefreshHandle {
     /// Starts a thread, which first fetches on request or after [`REFRESH_INTERVAL`].
     pub(super) fn start(authority: &Arc<Authority>, remote: &Arc<RemoteKeys>, issuer: &str) -> io::Result<Self> {
-        let ((queue, waiting), is_requested) = (bounded(QUEUE_MAX), Arc::new(AtomicBool::new(false)));
+        let (queue, waiting) = bounded(QUEUE_MAX);
+        let is_requested = Arc::new(AtomicBool::new(false));
         let now = Instant::now();
         let refresher = KeyRefresher {
             authority: Arc::clone(authority),
@@ -154,7 +155,8 @@ impl KeyRefresher {
     }
 
     fn fetch(&mut self) {
-        let (began, previous) = ((Instant::now(), now_ms()), self.keys());
+        let began = (Instant::now(), now_ms());
+        let previous = self.keys();
         self.authority.report_key_status(|report| report.metrics.jwks_fetches.increment());
         let fetched = jwks::fetch(&self.remote);
         self.fetched_at = fetched.is_ok().then_some(began);

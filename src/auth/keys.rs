@@ -43,8 +43,10 @@ impl JwtKey {
     }
 
     fn from_rsa_components(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
-        let (modulus, exponent) = (without_leading_zeros(modulus), without_leading_zeros(exponent));
-        let (key, fingerprint) = (DecodingKey::from_rsa_raw_components(modulus, exponent), hash(modulus));
+        let modulus = without_leading_zeros(modulus);
+        let exponent = without_leading_zeros(exponent);
+        let key = DecodingKey::from_rsa_raw_components(modulus, exponent);
+        let fingerprint = hash(modulus);
         (modulus.len() >= RSA_BYTES_MIN).then_some(Self { id: None, algorithm: None, key, fingerprint })
     }
 
@@ -158,7 +160,8 @@ pub(super) fn from_jwks(text: &[u8]) -> Result<Vec<JwtKey>, &'static str> {
 /// Reads a `jwks-file`. An empty list withdraws all keys, but a file with only unusable entries is an error.
 pub(super) fn from_jwks_file(text: &str) -> Result<Vec<JwtKey>, String> {
     let root = json::scan(text.as_bytes()).map_err(|fault| format!("the key set is not JSON: {fault}"))?.root;
-    let (keys, list) = (from_jwks(text.as_bytes())?, root.member("keys").unwrap_or(root));
+    let keys = from_jwks(text.as_bytes())?;
+    let list = root.member("keys").unwrap_or(root);
     if keys.is_empty() && (list.kind == Kind::Object || list.elements().next().is_some()) {
         return Err("no entry is a public signing key: RSA with at least 2048 bits, P-256, P-384 or Ed25519".to_owned());
     }

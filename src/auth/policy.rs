@@ -141,7 +141,8 @@ impl AccessPolicy {
     /// Returns where to look for a token's key, unless no fetched key could make the token valid.
     pub(super) fn key_lookup(&self, token: &[u8], now_ms: u64) -> Option<(&Arc<RemoteKeys>, KeyLookup)> {
         let jwt = UnverifiedJwt::decode(token).ok()?;
-        let (expires_ms, issued_ms) = (jwt.time_claim_ms("exp").ok()??, jwt.time_claim_ms("iat").ok().flatten());
+        let expires_ms = jwt.time_claim_ms("exp").ok()??;
+        let issued_ms = jwt.time_claim_ms("iat").ok().flatten();
         let is_possible = expires_ms > now_ms && !AlgorithmFamily::Hmac.algorithms().contains(&jwt.algorithm);
         Some((self.remote_keys_for_token(token).filter(|_| is_possible)?, KeyLookup { key_id: jwt.key_id, issued_ms }))
     }
@@ -158,11 +159,13 @@ impl AccessPolicy {
         let claims = unverified.claims()?;
         let (issuer, iss) = self.find_issuer(claims).ok_or(UNKNOWN_ISSUER)?;
         let jwt = unverified.verify(&issuer.keys, now_ms)?;
-        let (grants, expires_ms) = (claim_rules::evaluate(&issuer.settings.claims, claims, trace)?, jwt.expires_ms);
+        let grants = claim_rules::evaluate(&issuer.settings.claims, claims, trace)?;
+        let expires_ms = jwt.expires_ms;
         let account = self.account_name(issuer, &jwt).map(|name| {
             trace(format_args!("device account: {name}"));
             let signed = hash(unverified.message.as_bytes());
-            let (issued_ms, jwt_id) = (unverified.time_claim_ms("iat").ok().flatten(), jwt.id.clone());
+            let issued_ms = unverified.time_claim_ms("iat").ok().flatten();
+            let jwt_id = jwt.id.clone();
             AccountGrant { name, token_id: std::array::from_fn(|index| signed[index]), expires_ms, issued_ms, jwt_id }
         });
         let subject = jwt.subject.as_deref().unwrap_or_default();

@@ -26,7 +26,8 @@ pub(crate) struct VerifyQueue {
 
 impl VerifyQueue {
     pub(crate) fn start(authority: Arc<Authority>) -> io::Result<Self> {
-        let ((jobs, queued), refreshers) = (bounded(QUEUE_MAX), Arc::default());
+        let (jobs, queued) = bounded(QUEUE_MAX);
+        let refreshers = Arc::default();
         let queue = Self { jobs, refreshers: Arc::clone(&refreshers) };
         spawn("aep-jwt", move || queued.into_iter().for_each(|job| verify(job, &authority, &refreshers)))?;
         Ok(queue)
@@ -41,7 +42,8 @@ impl VerifyQueue {
 
     /// Makes a policy current, and fetches the key sets whose settings are new. After an error, nothing has changed.
     pub(crate) fn install_policy(&self, authority: &Arc<Authority>, policy: AccessPolicy) -> io::Result<()> {
-        let (mut refreshers, mut added) = (lock(&self.refreshers), Vec::<RefreshHandle>::new());
+        let mut refreshers = lock(&self.refreshers);
+        let mut added = Vec::<RefreshHandle>::new();
         for issuer in policy.issuers() {
             if let Some(remote) = issuer.remote_keys()
                 && !refreshers.iter().chain(&added).any(|handle| handle.remote == *remote)
@@ -63,7 +65,8 @@ impl VerifyQueue {
 }
 
 fn verify(job: VerifyJob, authority: &Authority, refreshers: &Mutex<Vec<RefreshHandle>>) {
-    let (policy, now_ms) = (authority.policy(), now_ms());
+    let policy = authority.policy();
+    let now_ms = now_ms();
     let result = policy.verify(&job.token, &authority.usage, now_ms, &mut |_| {});
     if result.as_ref().is_err_and(|fault| fault.may_need_newer_keys())
         && let Some((remote, lookup)) = policy.key_lookup(&job.token, now_ms)
@@ -81,7 +84,8 @@ mod tests {
 
     #[test]
     fn a_full_queue_replies_at_once() {
-        let ((jobs, _queued), (results, received)) = (bounded(1), bounded(2));
+        let (jobs, _queued) = bounded(1);
+        let (results, received) = bounded(2);
         let queue = VerifyQueue { jobs, refreshers: Arc::default() };
         for results in [results.clone(), results] {
             queue.submit(VerifyJob { token: Vec::new(), reply: Box::new(move |result| results.send(result).unwrap()) });

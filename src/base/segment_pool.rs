@@ -289,7 +289,8 @@ impl SegmentPool {
 
     /// Copies `len` bytes at `from_at` of one segment to `to_at` of another.
     pub fn copy(&mut self, from: &Segment, from_at: usize, to: &Segment, to_at: usize, len: usize) {
-        let (from_start, to_start) = (from.start() + from_at, to.start() + to_at);
+        let from_start = from.start() + from_at;
+        let to_start = to.start() + to_at;
         let source = from_start..from_start + len;
         if from.chunk == to.chunk {
             self.chunks[from.chunk as usize].bytes.copy_within(source, to_start);

@@ -239,7 +239,9 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_map_of_keys_that_never_repeat(steps in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 0..400)) {
-            let (mut slab, mut model, mut past) = (TestSlab::new(), BTreeMap::new(), Vec::new());
+            let mut slab = TestSlab::new();
+            let mut model = BTreeMap::new();
+            let mut past = Vec::new();
             for (n, (insert, pick)) in steps.into_iter().enumerate() {
                 if insert || past.is_empty() {
                     let key = slab.insert(n);

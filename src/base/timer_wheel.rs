@@ -226,7 +226,8 @@ mod tests {
         let mut wheel = Wheel::new();
         wheel.insert(Deadline(30 * 24 * HOUR), 1);
         wheel.insert(Deadline(15_000), 2);
-        let (mut seen, mut steps) = (Vec::new(), 0);
+        let mut seen = Vec::new();
+        let mut steps = 0;
         while let Some(next) = wheel.next_deadline() {
             seen.extend(advance(&mut wheel, next.0).into_iter().map(|key| (key, next.0)));
             steps += 1;
@@ -270,12 +271,13 @@ mod tests {
     proptest! {
         #[test]
         fn wheel_behaves_like_a_list_of_deadlines(steps in prop::collection::vec((0_u32..40, any::<u64>(), 0_u32..36, any::<u64>()), 1..200)) {
-            let (mut wheel, mut model, mut now, mut key) = (Wheel::new(), Vec::<(u64, u64)>::new(), 0_u64, 0_u64);
-            for (ahead_bits, ahead, step_bits, step) in steps {
+            let mut wheel = Wheel::new();
+            let mut model = Vec::<(u64, u64)>::new();
+            let mut now = 0_u64;
+            for (key, (ahead_bits, ahead, step_bits, step)) in (0_u64..).zip(steps) {
                 let deadline = now.saturating_sub(20) + ahead % (1 << ahead_bits);
                 wheel.insert(Deadline(deadline), key);
                 model.push((deadline, key));
-                key += 1;
 
                 let next = now + step % (1 << step_bits);
                 let earliest = model.iter().map(|(deadline, _)| *deadline).min().unwrap();

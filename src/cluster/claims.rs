@@ -196,9 +196,11 @@ impl ClaimTable {
             sizes.add(listed.map(|name| fixed + json::quoted(name).len()).sum());
         }
         let share = sizes.per_connection_limit(query.bytes_max);
-        let (mut entries, mut truncated) = (Vec::new(), false);
+        let mut entries = Vec::new();
+        let mut truncated = false;
         for held in self.by_holder.values() {
-            let (limit, end) = (entries.len() + share, held.roster_entry_suffix());
+            let limit = entries.len() + share;
+            let end = held.roster_entry_suffix();
             for name in held.visible_sessions(query) {
                 if name.len() > LISTED_NAME_BYTES_MAX {
                     truncated = true;

@@ -113,7 +113,8 @@ impl CommandRouter {
                     &ClusterNote::Offer { number, to, conn, expires_ms },
                     Some(event.raw_text().into()),
                 );
-                (outgoing.since, outgoing.stage) = (Instant::now(), SendStage::Offered { expires_ms });
+                outgoing.since = Instant::now();
+                outgoing.stage = SendStage::Offered { expires_ms };
             }
             _ => {
                 self.reply_to_sender(number, Err((ErrorCode::Ambiguous, SEVERAL_CLAIMANTS)));

@@ -92,7 +92,8 @@ impl ContinuityCheck {
             self.writers.remove(&oldest);
         }
         let seen = self.writers.entry(record.instance).or_default();
-        (seen.floor, seen.last_sequence) = (seen.floor.max(record.floor), sequence);
+        seen.floor = seen.floor.max(record.floor);
+        seen.last_sequence = sequence;
         while seen.numbers.first().is_some_and(|number| *number < seen.floor) {
             seen.numbers.pop_first();
         }

@@ -32,7 +32,8 @@ impl MemberTable {
 
     pub(super) fn on_heartbeat(&mut self, instance: u64, id: &str, lag_ms: u64) {
         let member = self.members.entry(instance).or_default();
-        (member.id, member.lag_ms) = (excerpt(id), lag_ms);
+        member.id = excerpt(id);
+        member.lag_ms = lag_ms;
     }
 
     pub(super) fn on_claims_announced(&mut self, instance: u64) {

@@ -129,8 +129,10 @@ impl ClusterThread {
             disordered: AtomicU64::new(0),
         });
         let shared = attach_to_cluster(relays, &link).ok_or("the relay has no event-loop threads")?;
-        let ((refilling, refilled), (alive, ended)) = (mpsc::channel(), mpsc::channel());
-        let (refilled, own_link) = (stream.is_some().then_some(refilled), Arc::clone(&link));
+        let (refilling, refilled) = mpsc::channel();
+        let (alive, ended) = mpsc::channel();
+        let refilled = stream.is_some().then_some(refilled);
+        let own_link = Arc::clone(&link);
         let serve = async move {
             let stream = match stream {
                 Some(stream) => stream,

@@ -139,8 +139,11 @@ enum AppendOutcome {
 impl AppendTask {
     fn spawn(context: &Arc<ClusterContext>, record: &RecordInFlight, last_error: &Arc<Mutex<Option<String>>>) -> Self {
         let outcome = Arc::new(OnceLock::new());
-        let (context, topic, payload) = (Arc::clone(context), record.topic, record.payload.clone());
-        let (result, last_error) = (Arc::clone(&outcome), Arc::clone(last_error));
+        let context = Arc::clone(context);
+        let topic = record.topic;
+        let payload = record.payload.clone();
+        let result = Arc::clone(&outcome);
+        let last_error = Arc::clone(last_error);
         let task = tokio::spawn(async move {
             loop {
                 let stream = &context.stream;
@@ -324,7 +327,8 @@ impl<T> StreamWriter<T> {
     /// Packs the records again that are too large for NATS, once reading up to `sequence` has shown that they are not
     /// stored. Returns the ticket of each request that lost an event.
     pub(super) fn repack_oversized(&mut self, sequence: u64) -> Vec<&T> {
-        let (bytes_max, mut dropped) = (self.context.stream.lines_bytes_max(), Vec::new());
+        let bytes_max = self.context.stream.lines_bytes_max();
+        let mut dropped = Vec::new();
         for record in self.in_flight.values_mut() {
             let outcome = record.append.as_ref().and_then(|append| append.outcome.get());
             if !matches!(outcome, Some(AppendOutcome::TooLarge(last)) if *last <= sequence) {
@@ -351,12 +355,14 @@ impl<T> StreamWriter<T> {
 /// Returns how many of the leading `sizes` fit in one record, and their sum. The first always fits.
 fn count_fitting_in_record(context: &ClusterContext, sizes: impl Iterator<Item = usize>) -> (usize, usize) {
     let bytes_max = RECORD_BYTES.min(context.stream.lines_bytes_max());
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for size in sizes {
         if count > 0 && bytes + size > bytes_max {
             break;
         }
-        (count, bytes) = (count + 1, bytes + size);
+        count += 1;
+        bytes += size;
     }
     (count, bytes)
 }

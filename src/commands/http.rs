@@ -153,14 +153,16 @@ mod tests {
         socket2::SockRef::from(&listener).set_recv_buffer_size(32 << 10).unwrap();
         let url = RelayUrl::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
         thread::spawn(move || {
-            let (mut stream, mut block) = (listener.accept().unwrap().0, [0; 8 << 10]);
+            let mut stream = listener.accept().unwrap().0;
+            let mut block = [0; 8 << 10];
             while stream.read(&mut block).is_ok_and(|count| count > 0 && block[count - 1] != b'!') {
                 thread::park_timeout(Duration::from_millis(24));
             }
             stream.write_all(b"HTTP/1.1 202 Accepted\r\nContent-Length: 0\r\n\r\n").unwrap();
         });
         let body = [&vec![b'x'; 2 << 20][..], b"!"].concat();
-        let (body, read_timeout) = (Some(("text/plain", &body[..])), Duration::from_secs(2));
+        let body = Some(("text/plain", &body[..]));
+        let read_timeout = Duration::from_secs(2);
         let request = RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/") };
         assert_eq!(HttpClient::new(url, https::tls_config_with_roots(&[])).send(request, None).unwrap().status(), 202);
     }

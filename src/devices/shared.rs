@@ -47,8 +47,10 @@ impl DevicesShared {
         secrets: Secrets,
     ) -> Self {
         let key = || u64::from_le_bytes(secrets.random_bytes());
-        let (owners, tag_keys) = (Owners::with_keys(cores, (key(), key())), (key(), key()));
-        let (instance, waiting_bytes) = (secrets.uuid(), QueuedByteCounter::default());
+        let owners = Owners::with_keys(cores, (key(), key()));
+        let tag_keys = (key(), key());
+        let instance = secrets.uuid();
+        let waiting_bytes = QueuedByteCounter::default();
         Self { limits, metrics, owners, instance, push, secrets, waiting_bytes, tag_keys }
     }
 

@@ -163,7 +163,8 @@ impl Sockets {
         text: &[u8],
         members: &mut Vec<MemberSpan>,
     ) -> Option<Sender> {
-        let (now, rate) = (out.now(), self.rate);
+        let now = out.now();
+        let rate = self.rate;
         let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) else { return None };
         if socket.frames.try_take(rate, now) {
             return Some(socket.sender);
@@ -234,7 +235,8 @@ impl Sockets {
         if !self.shared.has_queue_capacity(timeline.bytes_with(&update)) {
             return self.metrics.device_updates_dropped.increment();
         }
-        let (now, limits) = (out.now(), &self.shared.limits);
+        let now = out.now();
+        let limits = &self.shared.limits;
         let Ok(dropped) = timeline.push_counting_drops(update, now, limits) else {
             return self.close(out, conn, DeviceClose::Conflict);
         };

@@ -128,7 +128,8 @@ mod tests {
     #[test]
     fn light_publishers_are_paused_later_than_heavy_ones() {
         let limits = Limits::default();
-        let (overdraft, now) = (limits.overdraft_bytes(), Now(1000));
+        let overdraft = limits.overdraft_bytes();
+        let now = Now(1000);
         let pace = GroupBackpressure::new(&limits);
         let set = |core, admits, slow| pace.set_backpressure(CoreId(core), CoreBackpressure { admits, slow });
         assert_eq!(pace.admission(&limits, now), Admits::Everything);

@@ -82,7 +82,8 @@ fn bind_port_per_core(address: SocketAddr, cores: usize) -> io::Result<(ListenAd
 /// Binds a Unix socket. Replaces an existing socket file only if no process listens on it.
 fn bind_unix(path: &Path) -> io::Result<Socket> {
     let socket = || Socket::new(Domain::UNIX, Type::STREAM, None);
-    let (address, bound) = (SockAddr::unix(path)?, socket()?);
+    let address = SockAddr::unix(path)?;
+    let bound = socket()?;
     match bound.bind(&address) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let is_socket = fs::symlink_metadata(path)?.file_type().is_socket();

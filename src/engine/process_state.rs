@@ -176,7 +176,8 @@ impl ProcessState {
     /// Records whether a draining core is busy. Returns whether any core is. If none is, the caller sees the messages
     /// that the others sent while they were busy.
     pub(super) fn report_busy(&self, core: CoreId, is_busy: bool) -> bool {
-        let (all, own) = (u64::MAX >> (64 - self.cores()), 1 << core.0);
+        let all = u64::MAX >> (64 - self.cores());
+        let own = 1 << core.0;
         let before = if is_busy {
             self.busy_cores.fetch_or(own, Ordering::AcqRel)
         } else {

@@ -97,7 +97,8 @@ mod tests {
             let stream = mio::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             // Linux doubles this size.
             socket2::SockRef::from(&stream).set_recv_buffer_size(192 << 10).unwrap();
-            let (socket, mut buffer) = (Socket::new(stream), ReceiveBuffer::default());
+            let socket = Socket::new(stream);
+            let mut buffer = ReceiveBuffer::default();
             buffer.after_read(64 << 10, false, &socket, &budget);
             buffer.before_read(&socket, &budget);
             (socket, buffer)

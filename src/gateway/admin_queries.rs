@@ -224,7 +224,8 @@ fn list_connections<M>(
     from: u32,
     limit: usize,
 ) -> (QueryResult, Vec<ConnId>) {
-    let (mut report, mut found) = (QueryResult::default(), Vec::new());
+    let mut report = QueryResult::default();
+    let mut found = Vec::new();
     let Some(survey) = out.survey() else { return (report, found) };
     let mut budget = QUERY_BUDGET;
     for slot in from..survey.slots() {

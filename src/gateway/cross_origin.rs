@@ -26,7 +26,8 @@ pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins, opens
     if presented_token(head.field("authorization"), None).is_none() {
         return false;
     }
-    let (site, origin) = (head.field("sec-fetch-site"), head.field("origin"));
+    let site = head.field("sec-fetch-site");
+    let origin = head.field("origin");
     // Browsers omit `Sec-Fetch-Site` over plain HTTP, and Chromium omits it on WebSockets.
     let is_foreign = match (site, origin) {
         (Some(b"same-origin"), _) => false,

@@ -200,7 +200,8 @@ mod tests {
 
     #[test]
     fn a_core_without_new_iterations_is_reported_as_stuck() {
-        let (vitals, mut watchdog) = (RelayHealth::default(), Watchdog::new(2));
+        let vitals = RelayHealth::default();
+        let mut watchdog = Watchdog::new(2);
         vitals.enter_phase(LifePhase::Serving);
         // Core 0 has exited.
         let mut look = |turns| watchdog.check_cores(&vitals, |core| (core == 1).then_some(turns));

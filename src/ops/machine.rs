@@ -117,7 +117,8 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
 fn cgroup_memory_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
     let limits = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, Path::new(parts.next()?.trim_start_matches('/')));
+        let controllers = parts.next()?;
+        let path = Path::new(parts.next()?.trim_start_matches('/'));
         let (mount, files): (_, &[&str]) = match controllers {
             // Above `memory.high`, the kernel throttles the process severely.
             "" => ("", &["memory.max", "memory.high"]),

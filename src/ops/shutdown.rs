@@ -36,7 +36,8 @@ pub fn install_signal_handlers(
 ) -> io::Result<()> {
     let is_ignored = read_proc("self/status").is_some_and(|status| is_signal_ignored(&status, SIGHUP));
     let mut signals = Signals::new([SIGHUP, SIGTERM, SIGINT].iter().skip(usize::from(is_ignored)))?;
-    let (drain, reload) = (spawn_triggered_worker("drain", drain)?, spawn_triggered_worker("reload", reload)?);
+    let drain = spawn_triggered_worker("drain", drain)?;
+    let reload = spawn_triggered_worker("reload", reload)?;
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut first_at: Option<Instant> = None;
         for signal in signals.forever() {

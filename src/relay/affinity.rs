@@ -95,7 +95,8 @@ impl Relay {
             self.reader.add_consumer(conn, Binding::WebSocket);
         }
         // The client's previous connection may have ended in the meantime.
-        let (lapsed, now_ms) = (&self.shared.counts.lapsed_claims, unix_millis(out.time_of_day()));
+        let lapsed = &self.shared.counts.lapsed_claims;
+        let now_ms = unix_millis(out.time_of_day());
         let client = party.hello.as_ref().and_then(|hello| hello.client_tag());
         let sessions = client.map(|client| lapsed.record_move(client, (self.core, conn), now_ms));
         self.parties.add_migrated(conn, party);

@@ -48,7 +48,8 @@ impl Relay {
             Ok(session) => session,
             Err(response) => return Verdict::Respond(response),
         };
-        let (name, principal) = (ConnName(self.core, conn), principal.map_or("AEP_TOKEN", |by| &by.name));
+        let name = ConnName(self.core, conn);
+        let principal = principal.map_or("AEP_TOKEN", |by| &by.name);
         info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), "erasing a session");
         let owner = self.shared.owners.owner_of(&*session);
         let erasure = Box::new(EraseRequest { conn, session, was_found: false, has_failed: false });

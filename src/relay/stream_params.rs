@@ -197,7 +197,9 @@ fn parse_last_event_id(field: &[u8]) -> Option<ResumePosition> {
     let latin1 = |_| field.iter().copied().map(char::from).collect();
     let text = std::str::from_utf8(field).map_or_else(latin1, Cow::Borrowed);
     let mut parts = text.rsplitn(3, ':');
-    let (seq, epoch, session) = (parts.next()?, parts.next()?, parts.next()?);
+    let seq = parts.next()?;
+    let epoch = parts.next()?;
+    let session = parts.next()?;
     let ordinal = |digits: &str| {
         if !digits.bytes().all(|b| b.is_ascii_digit()) {
             return None;

@@ -96,7 +96,8 @@ pub(super) fn start(
     let port = passed.next().map_or(Port::At(admin.address.clone()), Port::Given);
     let engine = EngineConfig { port, cores: 1, limits: listener_limits(admin), is_watched: false };
     let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(passed)?;
-    let (accounts, reloader) = (steering.accounts.clone(), Arc::clone(&steering.reloader));
+    let accounts = steering.accounts.clone();
+    let reloader = Arc::clone(&steering.reloader);
     let bound = bound.with_tls(steering.reloader.tls_config().filter(|_| config.tls.admin));
     let watched = Arc::new(RelayHandles {
         pid: std::process::id(),
@@ -112,7 +113,8 @@ pub(super) fn start(
         steering: Arc::new(steering),
         poster: bound.poster(),
     });
-    let (hosts, metrics) = (admin.hosts.clone(), metrics.clone());
+    let hosts = admin.hosts.clone();
+    let metrics = metrics.clone();
     let gateway = move |token: Option<Token>| GatewayConfig {
         access: Access::new(token),
         origins: Origins::Own,
@@ -122,12 +124,15 @@ pub(super) fn start(
         page: false,
     };
     let live = Arc::new(LiveSettings::new(gateway(config.admin_token.clone()), listener_limits(admin)));
-    let (renewed, own_limits, core) = (Arc::clone(&live), listener_limits(admin), bound.handle());
+    let renewed = Arc::clone(&live);
+    let own_limits = listener_limits(admin);
+    let core = bound.handle();
     reloader.on_admin_token(move |token| {
         renewed.replace(gateway(Some(token)), own_limits.clone());
         core.reload();
     });
-    let (address, uses_tls) = (bound.address().clone(), bound.handle().uses_tls());
+    let address = bound.address().clone();
+    let uses_tls = bound.handle().uses_tls();
     let engine = bound.start(|_| {
         let listener = AdminListener::new(Arc::clone(&watched)).with_accounts(accounts.clone());
         Gateway::new(Arc::clone(&live), Protocols::new(listener, DisabledProtocol, DisabledProtocol))

@@ -32,7 +32,8 @@ pub(super) fn start(
     metrics: &Metrics,
     thread: &str,
 ) -> Result<(), String> {
-    let (vitals, feature_metrics) = (Arc::clone(vitals), metrics.thread_features(thread));
+    let vitals = Arc::clone(vitals);
+    let feature_metrics = metrics.thread_features(thread);
     link.authority.set_key_status_sink(KeyStatusSink { vitals, metrics: metrics.thread(thread), feature_metrics });
     apply_limits(link, config);
     apply(link, config)

@@ -45,7 +45,8 @@ impl PreparedDeviceRelay {
         accounts.check_policy()?;
         let open = if config.failover.includes_devices { OpenAccounts::open_for_standby } else { OpenAccounts::open };
         let accounts = open(&accounts)?;
-        let (topic, handle) = (config.push_topic.clone(), Some(accounts.handle()));
+        let topic = config.push_topic.clone();
+        let handle = Some(accounts.handle());
         let start = |url| push::start_with_options(url, topic, handle, PushLimits::default(), metrics.thread(PUSH));
         let (handle, push) = config.push_url.as_deref().map(start).transpose()?.unzip();
         let shared = DevicesShared::new(limits.clone(), config.cores, metrics.clone(), handle, Secrets::default());

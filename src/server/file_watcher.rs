@@ -44,7 +44,8 @@ pub(super) fn start(reloader: &Arc<ConfigReloader>) -> io::Result<Option<Sender<
     if !config.has_files() || config.command.is_some() {
         return Ok(None);
     }
-    let ((stop, stopped), reloader) = (bounded(0), Arc::clone(reloader));
+    let (stop, stopped) = bounded(0);
+    let reloader = Arc::clone(reloader);
     spawn("renewal", move || {
         let mut pending = Vec::new();
         while stopped.recv_timeout(timeout("RENEWAL_POLL", POLL_INTERVAL)) == Err(RecvTimeoutError::Timeout) {

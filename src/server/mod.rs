@@ -167,8 +167,10 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     );
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
-    let (mut relays, mut inquiries) = (relays.into_iter(), inquiries.into_iter());
-    let (mut sessions, mut device_cores) = (sessions.into_iter().flatten(), device_cores.into_iter().flatten());
+    let mut relays = relays.into_iter();
+    let mut inquiries = inquiries.into_iter();
+    let mut sessions = sessions.into_iter().flatten();
+    let mut device_cores = device_cores.into_iter().flatten();
     let poster = bound.poster();
     let engine = bound.start(|_| {
         let relay = relays.next().expect("there should be one relay for each core");
@@ -213,7 +215,8 @@ fn bind(config: &Config, passed: Vec<TcpListener>, metrics: &Metrics) -> Result<
     }
     let mut passed = passed.into_iter();
     let port = passed.next().map_or(Port::At(config.address()), Port::Given);
-    let (limits, is_watched) = (config.limits.clone(), config.admin.is_some());
+    let limits = config.limits.clone();
+    let is_watched = config.admin.is_some();
     let bound = Engine::bind(EngineConfig { port, cores: config.cores, limits, is_watched }, metrics)?;
     let mut bound = bound.with_listeners(passed)?;
     io_uring::apply_setting(&mut bound, config.io_uring);
@@ -273,7 +276,8 @@ struct SnapshotTarget {
 /// events of the snapshot.
 fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>, Option<SnapshotTarget>) {
     let buffers_path = config.snapshot.as_ref().filter(|_| config.history.is_none());
-    let (control, principals) = (config.full_access_token().is_some(), Arc::clone(metrics.principals()));
+    let control = config.full_access_token().is_some();
+    let principals = Arc::clone(metrics.principals());
     let shared = Arc::new(Shared::with_principals(config.limits.clone(), config.cores, control, principals));
     let (sender, directories) = unbounded();
     let relay = |core: u16| {

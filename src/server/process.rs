@@ -54,7 +54,8 @@ fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String,
         return ExitCode::from(2);
     }
     let started = Arc::new(SignalTargets::new());
-    let (ended, reloaded) = (Arc::clone(&started), Arc::clone(&started));
+    let ended = Arc::clone(&started);
+    let reloaded = Arc::clone(&started);
     // A relay that a subcommand runs (`demo`) has nothing to reload, and ends when its terminal closes.
     let reloads = config.command.is_none();
     let on_hangup = move || {

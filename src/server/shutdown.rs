@@ -56,7 +56,9 @@ impl ShutdownControl {
         let spread = config.limits.drain_spread;
         let needs_inquiries = config.admin.is_some() || !spread.is_zero();
         let (inquiries, receivers) = (0..config.cores).filter(|_| needs_inquiries).map(|_| unbounded()).unzip();
-        let (metrics, vitals, delay) = (metrics.clone(), Arc::default(), config.core_settings.drain_delay);
+        let metrics = metrics.clone();
+        let vitals = Arc::default();
+        let delay = config.core_settings.drain_delay;
         (Arc::new(Self { engine, vitals, manager, metrics, inquiries, spread, delay, handover }), receivers)
     }
 
@@ -65,7 +67,8 @@ impl ShutdownControl {
         if !self.vitals.enter_phase(LifePhase::Draining) {
             return self.close(Duration::ZERO);
         }
-        let (shutdown, spread) = (Arc::clone(self), spread.unwrap_or(self.spread));
+        let shutdown = Arc::clone(self);
+        let spread = spread.unwrap_or(self.spread);
         if self.delay.is_zero() || spawn("drain-delay", move || shutdown.close_after_delay(spread)).is_err() {
             self.close(spread);
         }

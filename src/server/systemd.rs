@@ -19,7 +19,8 @@ fn take_sockets() -> Result<[Vec<TcpListener>; 2], String> {
     let names = sd_notify::listen_fds_with_names().map(|sockets| sockets.map(|(_, name)| name).collect::<Vec<_>>());
     let names = names.unwrap_or_default();
     let mut sockets = ListenFd::from_env();
-    let (mut main, mut admin) = (Vec::new(), Vec::new());
+    let mut main = Vec::new();
+    let mut admin = Vec::new();
     for index in 0..sockets.len() {
         let socket = sockets.take_tcp_listener(index).or_else(|_| {
             io::Result::Ok(sockets.take_unix_listener(index)?.map(|listener| OwnedFd::from(listener).into()))

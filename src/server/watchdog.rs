@@ -44,8 +44,8 @@ pub(super) fn start(
             }
             checks += 1;
             if checks.is_multiple_of(STATUS_EVERY) && vitals.phase() == LifePhase::Serving {
-                let (connections, sessions) =
-                    (metrics.sum(CoreMetrics::open_connections), metrics.sum(|core| core.sessions.value()));
+                let connections = metrics.sum(CoreMetrics::open_connections);
+                let sessions = metrics.sum(|core| core.sessions.value());
                 manager.set_status(&format!("{connections} connections, {sessions} sessions"));
             }
         }

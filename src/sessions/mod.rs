@@ -211,7 +211,8 @@ impl Sessions {
 
     /// Queues the next part of each POST for its owner, subject to backpressure. Returns whether a POST is blocked.
     fn queue_post_parts(&mut self, out: &mut dyn Post<SessionMail>) -> bool {
-        let (owners, sent) = (&self.shared.owners, &mut self.sent);
+        let owners = &self.shared.owners;
+        let sent = &mut self.sent;
         let admits = out.out().admits(SESSIONS.group);
         let mut bytes = 0;
         let room = |session: &mail::SessionName| {

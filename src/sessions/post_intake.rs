@@ -230,7 +230,8 @@ impl PostIntake {
                 return Some((conn, error::error_response(refusal.status, refusal.message)));
             }
             Ok(part) => {
-                (posting.is_begun, posting.is_in_flight) = (true, false);
+                posting.is_begun = true;
+                posting.is_in_flight = false;
                 posting.accepted += i64::from(part.accepted);
                 posting.rejected.extend(part.rejected);
                 posting.stores += i64::from(part.stores);
@@ -403,7 +404,8 @@ impl PendingPost {
         if room < PART_BYTES && first > room.saturating_sub(1) {
             return None;
         }
-        let (mut events, mut sum) = (VecDeque::new(), 0);
+        let mut events = VecDeque::new();
+        let mut sum = 0;
         while let Some(event) = self.events.front().filter(|_| events.len() < PART_EVENTS) {
             sum += bytes(event);
             if sum > room && !events.is_empty() {
@@ -411,8 +413,10 @@ impl PendingPost {
             }
             events.extend(self.events.pop_front());
         }
-        (self.is_in_flight, self.is_ready) = (true, false);
-        let (session, opens) = (self.session.clone(), self.opens);
+        self.is_in_flight = true;
+        self.is_ready = false;
+        let session = self.session.clone();
+        let opens = self.opens;
         Some(PostPart {
             post,
             session,

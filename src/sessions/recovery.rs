@@ -74,7 +74,8 @@ pub(crate) fn recover_with_state<E>(
     found.sessions.sort_by_key(|row| (is_open(row), row.created_at_ms));
     let mut owners = HashMap::with_capacity(found.sessions.len());
     for row in found.sessions {
-        let (core, incarnation) = (core_of(&row.name), row.incarnation);
+        let core = core_of(&row.name);
+        let incarnation = row.incarnation;
         let owner = &mut cores[core].owner;
         let mut rows = subscriptions.remove(&incarnation).unwrap_or_default();
         let version =

@@ -56,7 +56,8 @@ impl IdMaker {
     pub fn next(&mut self, kind: &str, time: SystemTime) -> String {
         let ms = unix_millis(time);
         if ms > self.last_ms {
-            (self.last_ms, self.made) = (ms, 0);
+            self.last_ms = ms;
+            self.made = 0;
         }
         self.made = self.made.wrapping_add(1);
         format!("{kind}_{:012x}{:08x}{:02x}{:08x}", self.last_ms, self.made, self.core.0, self.process)

@@ -153,7 +153,8 @@ fn check_target_unused(target: &Path) -> Result<(), String> {
 
 fn vacuum_into(database: &Path, copy: &Path, create: CreateFile) -> Result<(), Box<dyn Error>> {
     // SQLite would read a relative path that starts with `file:` as a URI.
-    let (database, copy) = (path::absolute(database)?, path::absolute(copy)?);
+    let database = path::absolute(database)?;
+    let copy = path::absolute(copy)?;
     let connection = open_original(&database)?;
     // SQLite accepts an empty file and keeps its mode.
     let file = create(&copy)?;

@@ -41,7 +41,8 @@ mod tests {
     use proptest::prelude::*;
 
     fn assert_matches_fmt(value: u64) {
-        let (mut decimal, mut hex) = (Vec::new(), Vec::new());
+        let mut decimal = Vec::new();
+        let mut hex = Vec::new();
         push_decimal(&mut decimal, value);
         push_hex(&mut hex, value);
         assert_eq!(decimal, value.to_string().as_bytes());

@@ -63,7 +63,8 @@ mod tests {
     fn count_lines(body: &[u8], enough: usize, budget: usize) -> (usize, usize) {
         let mut count = LineCount::default();
         for slices in 1.. {
-            let (before, mut left) = (count.at, budget);
+            let before = count.at;
+            let mut left = budget;
             let counted = count.count_within_budget(body, enough, &mut left);
             assert!(count.at - before <= budget * BYTES_PER_COST, "a slice scanned more than its budget");
             if let Some(lines) = counted {

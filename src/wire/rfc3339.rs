@@ -47,7 +47,8 @@ fn parse_date_time(text: &[u8]) -> Option<DateTime<'_>> {
         return None;
     };
     let year = parse_two_digits(y1, y2)? * 100 + parse_two_digits(y3, y4)?;
-    let (month, day) = (parse_two_digits(m1, m2)?, parse_two_digits(d1, d2)?);
+    let month = parse_two_digits(m1, m2)?;
+    let day = parse_two_digits(d1, d2)?;
     if day == 0 || day > days_in_month(year, month)? {
         return None;
     }
@@ -75,7 +76,8 @@ fn parse_fraction(rest: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Converts the `HH` and `MM` digits of a time or an offset to minutes.
 fn parse_hhmm_to_minutes(h1: u8, h2: u8, m1: u8, m2: u8) -> Option<i64> {
-    let (hours, minutes) = (parse_two_digits(h1, h2)?, parse_two_digits(m1, m2)?);
+    let hours = parse_two_digits(h1, h2)?;
+    let minutes = parse_two_digits(m1, m2)?;
     (hours <= 23 && minutes <= 59).then(|| i64::from(hours * 60 + minutes))
 }
 

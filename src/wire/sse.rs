@@ -56,7 +56,8 @@ impl EventId<'_> {
 pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
     let id = id.filter(EventId::can_round_trip);
     let id_bytes = id.map_or(0, |id| id.line_len());
-    let (kind_bytes, data_bytes) = (len_without_line_breaks(kind.as_bytes()), len_without_line_breaks(data));
+    let kind_bytes = len_without_line_breaks(kind.as_bytes());
+    let data_bytes = len_without_line_breaks(data);
     let content_bytes = id_bytes + "event: \ndata: \n\n".len() + kind_bytes + data_bytes;
     framing.encode_prefix(out, content_bytes);
     let start = out.len();

@@ -52,12 +52,15 @@ fn parse_numeric_timestamp(text: &str) -> Option<i64> {
 /// Rewrites an ISO 8601 date with an optional time and zone. Does not check the ranges of the numbers.
 fn rewrite_as_rfc3339(text: &str, default_zone: &str) -> Option<String> {
     let mut rest = UnreadText(text);
-    let (year, month, day) = (rest.take_digits("", 4)?, rest.take_digits("-", 2)?, rest.take_digits("-", 2)?);
+    let year = rest.take_digits("", 4)?;
+    let month = rest.take_digits("-", 2)?;
+    let day = rest.take_digits("-", 2)?;
     if rest.0.is_empty() {
         return Some(format!("{year}-{month}-{day}T00:00:00{default_zone}"));
     }
     rest.take_one_of(&['T', 't', ' '])?;
-    let (hour, minute) = (rest.take_digits("", 2)?, rest.take_digits(":", 2)?);
+    let hour = rest.take_digits("", 2)?;
+    let minute = rest.take_digits(":", 2)?;
     let (second, fraction) = match rest.take_digits(":", 2) {
         Some(second) => (second, rest.take_fraction()?),
         None => ("00", "0"),
@@ -102,7 +105,8 @@ impl<'a> UnreadText<'a> {
             let is_utc = ["Z", "UTC", "GMT"].iter().any(|utc| name.eq_ignore_ascii_case(utc));
             return if is_utc { Some("Z".to_owned()) } else { name.is_empty().then(|| default_zone.to_owned()) };
         };
-        let (hours, minutes) = (self.take_digits("", 2)?, self.take_digits(":", 2).unwrap_or("00"));
+        let hours = self.take_digits("", 2)?;
+        let minutes = self.take_digits(":", 2).unwrap_or("00");
         // After the offset, Go writes ` CET` and Java `[Europe/Paris]`. Python's `isoformat() + "Z"` is common too.
         let is_complete = matches!(self.0, "" | "Z") || self.0.starts_with([' ', '[']);
         is_complete.then(|| format!("{sign}{hours}:{minutes}"))

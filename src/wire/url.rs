@@ -82,7 +82,8 @@ pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryError> {
         match b {
             b'+' => decoded.push(b' '),
             b'%' => {
-                let (high, low) = (hex_digit(rest.first()), hex_digit(rest.get(1)));
+                let high = hex_digit(rest.first());
+                let low = hex_digit(rest.get(1));
                 let (Some(high), Some(low)) = (high, low) else {
                     return Err(QueryError::Escape);
                 };

@@ -24,7 +24,8 @@ fn devices_arguments<'a>(words: &'a str, directory: &'a str) -> Vec<&'a str> {
 #[test]
 fn devices_call_reply_update_and_reconnect_after_a_disconnect() {
     let directory = crate::support::scratch_path("devices");
-    let (relay, path) = (start_device_relay(&directory), directory.to_str().unwrap());
+    let relay = start_device_relay(&directory);
+    let path = directory.to_str().unwrap();
     let figures = |words: &str| run_expecting_pass(&devices_arguments(words, path), &relay);
     let all = figures("--accounts 3 --desktops 2 --phones 4 --updates 20 --events max");
     assert_eq!((&all["registered"], &all["accounts_wrong"], &all["lost"]), (&18.into(), &0.into(), &0.into()));
@@ -38,7 +39,8 @@ fn devices_call_reply_update_and_reconnect_after_a_disconnect() {
 #[test]
 fn a_damaged_duplicated_or_lost_reply_is_detected() {
     let directory = crate::support::scratch_path("damaged-devices");
-    let (relay, path) = (start_device_relay(&directory), directory.to_str().unwrap());
+    let relay = start_device_relay(&directory);
+    let path = directory.to_str().unwrap();
     for (fault, name) in [
         (Fault::Bit("\"result\":\"", 7), "damaged"),
         (Fault::Bit("\"id\":\"", 15), "duplicated"),

@@ -11,7 +11,8 @@ fn merge(files: &[&Path], more: &[&str]) -> (Option<i32>, Value, String) {
 
 #[test]
 fn the_logs_of_two_runs_merge_into_their_combined_latencies() {
-    let (relay, directory) = (Relay::start_default(), support::scratch_directory("histograms"));
+    let relay = Relay::start_default();
+    let directory = support::scratch_directory("histograms");
     let [first, second] = [("first", 2), ("second", 3)].map(|(name, consumers)| {
         let log = directory.join(name);
         let scenario = format!("fanout --consumers {consumers} --rate 50 --events 100 --histograms {}", log.display());

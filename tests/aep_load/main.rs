@@ -149,7 +149,8 @@ fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
 /// Text and page of a run, which is sound.
 fn text_and_html_reports(arguments: &[&str], relay: &Relay) -> [String; 2] {
     let path = support::system_scratch_path("load.html");
-    let (target, pid) = (format!("http://{}", relay.address()), relay.pid().to_string());
+    let target = format!("http://{}", relay.address());
+    let pid = relay.pid().to_string();
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
     command.args(arguments).args(["--target", &target, "--pid", &pid, "--report", path.to_str().unwrap()]);
     let Output { status, stdout, stderr } = command.env_remove("AEP_TOKEN").output().unwrap();
@@ -275,7 +276,8 @@ fn start_dying_server() -> SocketAddr {
     thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
             open.lock().unwrap().push(stream.try_clone().unwrap());
-            let (open, listener) = (Arc::clone(&open), listener.try_clone().unwrap());
+            let open = Arc::clone(&open);
+            let listener = listener.try_clone().unwrap();
             // The first two connections are the health check and a consumer. That consumer never sees the end, like
             // one that has stopped reading.
             let die = move || {

@@ -30,7 +30,8 @@ fn connections_are_spread_evenly_over_the_source_addresses() {
     let mut counts = BTreeMap::<String, u32>::new();
     clients.try_iter().for_each(|client| *counts.entry(client).or_default() += 1);
     assert_eq!(counts.keys().collect::<Vec<_>>(), ["127.0.0.2", "127.0.0.3", "127.0.0.4"]);
-    let (least, most) = (counts.values().min().unwrap(), counts.values().max().unwrap());
+    let least = counts.values().min().unwrap();
+    let most = counts.values().max().unwrap();
     assert!(*least >= 11 && most - least <= 1, "{counts:?}");
 }
 

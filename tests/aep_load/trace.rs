@@ -14,7 +14,8 @@ impl TraceFile {
     /// `capture: full`, sorted attributes and spaces after the commas.
     pub(crate) fn new(name: &str) -> Self {
         let event = |number: u64| {
-            let (session, seq) = (format!("build-{}", number / 10), number % 10);
+            let session = format!("build-{}", number / 10);
+            let seq = number % 10;
             let event = json!({
                 "aep": "0.1", "id": format!("{:x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)), "type": "tool.completed",
                 "time": format!("2026-01-01T10:{:02}:{:02}Z", seq / 2, seq % 2 * 30), "source": "aep://host/builder",
@@ -43,7 +44,8 @@ impl Drop for TraceFile {
 
 #[test]
 fn a_trace_is_replayed_at_any_scale_and_repeatedly_on_one_relay() {
-    let (relay, trace) = (Relay::start_default(), TraceFile::new("scale"));
+    let relay = Relay::start_default();
+    let trace = TraceFile::new("scale");
     for (command, delivered) in [
         ("fanout --consumers 4 --binding mix --events 100", 400),
         ("fanout --consumers 4 --binding mix --events 100 --distinct-filters --batch 7 --publish ws", 400),
@@ -58,7 +60,8 @@ fn a_trace_is_replayed_at_any_scale_and_repeatedly_on_one_relay() {
 
 #[test]
 fn recorded_timing_sends_only_the_events_that_are_due() {
-    let (relay, trace) = (Relay::start_default(), TraceFile::new("timing"));
+    let relay = Relay::start_default();
+    let trace = TraceFile::new("timing");
     // The sessions start 10 s apart.
     let slow = "fanout --consumers 1 --recorded-timing --duration 1s";
     assert_eq!(run_expecting_pass(&trace.arguments(slow), &relay)["published"], 1);
@@ -71,7 +74,8 @@ fn recorded_timing_sends_only_the_events_that_are_due() {
 
 #[test]
 fn a_trace_that_cannot_be_read_is_refused_with_its_line() {
-    let (relay, trace) = (Relay::start_default(), TraceFile::new("invalid"));
+    let relay = Relay::start_default();
+    let trace = TraceFile::new("invalid");
     std::fs::write(&trace.0, "\n{\"aep\":").unwrap();
     let (status, _, stderr) = run(&mut aep_load(&trace.arguments("fanout"), relay.address(), "aep"));
     assert!(status == Some(2) && stderr.contains("line 2: invalid JSON"), "{stderr}");

@@ -86,11 +86,13 @@ fn a_catch_up_yields_only_granted_events_at_their_granted_ceilings() {
     });
     let grants = json!([{"filter": {"session": "mine-*"}}, {"filter": {"agent": "peer"}, "capture": "none"}]);
     let token = token_with_grants(json!({"read": grants}));
-    let (mut stream, mut ws) =
-        (open_cursor_stream(&server, &token, "now", "{}"), server.open_websocket(&token, "dashboard"));
+    let mut stream = open_cursor_stream(&server, &token, "now", "{}");
+    let mut ws = server.open_websocket(&token, "dashboard");
     stream.read_replay();
     ws.subscribe("all", r#""cursor":"now""#);
-    let (padding, mut rounds, mut rounds_behind) = ("x".repeat(50_000), 0, 0);
+    let padding = "x".repeat(50_000);
+    let mut rounds = 0;
+    let mut rounds_behind = 0;
     while rounds_behind < 10 {
         assert!(rounds < 1000, "the consumers do not fall behind");
         let build = |name| event(name, rounds).agent(name).capture("full").data(&json!({"text": name}).to_string());

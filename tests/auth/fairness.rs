@@ -293,7 +293,8 @@ fn a_replay_that_began_with_a_gap_gets_another_when_a_removal_overtakes_it() {
     ask_question(&server, LIGHT);
     let cursor = server.request(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
     post_large(&server, HEAVY, 1..170, 1);
-    let (target, bearer) = (path_with_query("/stream", &[("cursor", &cursor)]), format!("Bearer {LIGHT}"));
+    let target = path_with_query("/stream", &[("cursor", &cursor)]);
+    let bearer = format!("Bearer {LIGHT}");
     let mut http = Http::connect_with_small_buffer(&server.relay);
     http.send(request("GET", &target, &[("Authorization", &bearer)], b""));
     let mut stream = CursorStream::accept(http);

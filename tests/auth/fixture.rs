@@ -68,7 +68,8 @@ impl AuthRelay {
 
     /// Sends a request such as `GET /stream`. An empty token sends no `Authorization` header.
     pub fn send(&self, token: &str, line: &str, fields: &[(&str, &str)], body: &str) -> Http {
-        let ((method, target), bearer) = (line.split_once(' ').unwrap(), format!("Bearer {token}"));
+        let (method, target) = line.split_once(' ').unwrap();
+        let bearer = format!("Bearer {token}");
         let mut fields = fields.to_vec();
         fields.push(("Content-Type", if body.contains('\n') { "application/x-ndjson" } else { "application/json" }));
         fields.extend((!token.is_empty()).then_some(("Authorization", &*bearer)));

@@ -81,7 +81,8 @@ fn gap_notices_name_only_readable_sessions() {
 #[test]
 fn each_request_on_a_connection_has_only_its_own_grants() {
     let server = AuthRelay::start(&format!("token-file = 'DIR/one'\n{HS256}"));
-    let (reader, writer) = (token_with_grants(json!({"read": true})), token_with_grants(json!({"publish": true})));
+    let reader = token_with_grants(json!({"read": true}));
+    let writer = token_with_grants(json!({"publish": true}));
     let cases = [(&*writer, 202), (&reader, 403), ("secret-one", 202), (&reader, 403), (&writer, 202), ("", 401)];
     let post = |(token, _)| {
         request(

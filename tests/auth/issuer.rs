@@ -64,7 +64,8 @@ impl Issuer {
 
     pub fn set_response(&self, status: u16, body: &str) {
         let mut state = self.state.lock().unwrap();
-        (state.status, state.body) = (status, body.to_owned());
+        state.status = status;
+        state.body = body.to_owned();
     }
 
     pub fn fetch_count(&self) -> usize {

@@ -31,7 +31,8 @@ fn expect_retry(server: &AuthRelay, token: &str) {
 fn a_reload_fetches_the_keys_and_an_empty_set_withdraws_the_last_one() {
     let key = EdKey::new(Some("leaked"));
     let issuer = Issuer::start(&[key.jwk()]);
-    let (server, token) = (start_ready(&issuer), key.sign(&issuer.claims()));
+    let server = start_ready(&issuer);
+    let token = key.sign(&issuer.claims());
     let mut stream = server.open_stream(&token, &[]);
     issuer.publish_keys(&[]);
     server.relay.signal("HUP");
@@ -108,7 +109,8 @@ fn the_relay_is_ready_once_one_issuer_has_keys() {
 #[test]
 fn a_changed_key_file_takes_effect_without_a_signal_or_a_fetch() {
     let [remote, old, new] = [None; 3].map(EdKey::new);
-    let (issuer, files) = (Issuer::start(&[remote.jwk()]), AuthFiles::new());
+    let issuer = Issuer::start(&[remote.jwk()]);
+    let files = AuthFiles::new();
     let path = files.0.join("jwks.json");
     std::fs::write(&path, json!({"keys": [old.jwk()]}).to_string()).unwrap();
     let local = "[[auth.jwt]]\nissuer = 'local'\naudience = 'relay'\njwks-file = 'DIR/jwks.json'\n";
@@ -146,7 +148,8 @@ fn discovery_must_name_the_configured_issuer() {
 #[test]
 #[ignore = "needs openssl"]
 fn key_files_are_read_in_the_forms_that_providers_write() {
-    let (rsa, ed) = (RsaKey::new(), EdKey::new(Some("k1")));
+    let rsa = RsaKey::new();
+    let ed = EdKey::new(Some("k1"));
     let claims = json!({"iss": "issuer", "aud": "relay", "exp": now() + 600.0, "aep": {"read": true}});
     let [rs256, ps256] = ["RS256", "PS256"].map(|alg| rsa.sign(json!({"alg": alg}), &claims));
     let [certificate, ca] =

@@ -12,7 +12,8 @@ fn user_token(name: &str) -> String {
 #[test]
 fn connections_are_limited_across_a_principals_tokens() {
     let server = AuthRelay::start(&format!("principal-connections = 2\n{HS256}"));
-    let (_stream, ws) = (server.open_stream(&user_token("ann"), &[]), server.open_websocket(&user_token("ann"), "a"));
+    let _stream = server.open_stream(&user_token("ann"), &[]);
+    let ws = server.open_websocket(&user_token("ann"), "a");
     for line in ["GET /stream", "GET /socket"] {
         let response = server.request(&user_token("ann"), line, "");
         response.expect_error(429, "limit-exceeded");
@@ -45,7 +46,9 @@ fn the_event_rate_refuses_posts_and_slows_websockets() {
         assert_eq!(response.status, 429);
         assert!((20..=30).contains(&response.header("retry-after").unwrap().parse::<u32>().unwrap()));
     }
-    let (mut ws, sent, start) = (server.open_websocket(&user_token("bob"), "a"), events("s", 15), now());
+    let mut ws = server.open_websocket(&user_token("bob"), "a");
+    let sent = events("s", 15);
+    let start = now();
     sent.iter().for_each(|event| ws.send_text(event));
     ws.sync_with_ping();
     assert!(now() - start >= 0.45);
@@ -67,11 +70,9 @@ fn more_connections_do_not_raise_the_event_rate() {
 fn a_drain_publishes_the_event_that_waits_for_the_rate() {
     let server = AuthRelay::start(&format!("principal-rate = 1\n{HS256}"));
     server.publish(&vec![event("s", 1).build(); 100]);
-    let (mut stream, mut ws, held) = (
-        server.open_stream(&user_token("bob"), &[]),
-        server.open_websocket(&user_token("ann"), "a"),
-        event("s", 2).build(),
-    );
+    let mut stream = server.open_stream(&user_token("bob"), &[]);
+    let mut ws = server.open_websocket(&user_token("ann"), "a");
+    let held = event("s", 2).build();
     // Both frames arrive in one read, so the pong shows that the relay has the event.
     ws.send([r#"{"type":"ping"}"#, &held].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
     assert_eq!(ws.read_json()["type"], "pong");
@@ -83,7 +84,8 @@ fn a_drain_publishes_the_event_that_waits_for_the_rate() {
 fn a_throttled_event_whose_connection_fails_is_logged_and_counted() {
     let server = AuthRelay::start(&format!("principal-rate = 1\n{HS256}"));
     server.publish(&vec![event("s", 1).build(); 100]);
-    let (mut ws, held) = (server.open_websocket(&user_token("ann"), "a"), event("s", 2).build());
+    let mut ws = server.open_websocket(&user_token("ann"), "a");
+    let held = event("s", 2).build();
     ws.subscribe("all", "");
     ws.send([r#"{"type":"ping"}"#, &held].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
     assert_eq!(ws.read_json()["type"], "pong");
@@ -99,10 +101,8 @@ fn a_throttled_event_whose_connection_fails_is_logged_and_counted() {
 #[test]
 fn refused_commands_cannot_push_allowed_ones_out_of_the_log() {
     let server = AuthRelay::start(HS256);
-    let (mut reader, mut approver) = (
-        server.open_websocket(&user_token(&"r".repeat(250)), "a"),
-        server.open_websocket(&token_with_grants(json!({"command": true})), "b"),
-    );
+    let mut reader = server.open_websocket(&user_token(&"r".repeat(250)), "a");
+    let mut approver = server.open_websocket(&token_with_grants(json!({"command": true})), "b");
     let cancel = command("control.cancel", &"s".repeat(100)).build();
     for _ in 0..3000 {
         reader.send_text(&cancel);

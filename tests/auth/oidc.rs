@@ -33,7 +33,8 @@ impl OpenIdProvider {
         let modules = PathBuf::from(require::variable("AEP_OIDC_MODULES", "oidc-provider"));
         let node = require::program("node");
         // Node.js looks for imports only beside the script and above it.
-        let (files, Certificate { cert, key }) = (AuthFiles::new(), Certificate::shared());
+        let files = AuthFiles::new();
+        let Certificate { cert, key } = Certificate::shared();
         std::os::unix::fs::symlink(modules.canonicalize().unwrap(), files.0.join("node_modules")).unwrap();
         std::fs::write(files.0.join("provider.mjs"), include_str!("provider.mjs")).unwrap();
         let mut command = Command::new(node);

@@ -100,7 +100,8 @@ fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
 
 #[test]
 fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
-    let (server, token) = (start(""), user_token());
+    let server = start("");
+    let token = user_token();
     let cases: [(Headers, u16); 26] = [
         (&[], 101),
         (&[OTHER], 101),
@@ -141,7 +142,8 @@ fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
 
 #[test]
 fn a_page_of_another_origin_gets_the_grants_of_its_own_token() {
-    let (server, user) = (start(""), user_token());
+    let server = start("");
+    let user = user_token();
     let fetch = [OTHER, BROWSER, SAME_SITE, ("Sec-Fetch-Mode", "cors")];
     for line in ROUTES.iter().filter(|line| !line.contains("/socket")) {
         assert!(!matches!(request_status(&server, &user_token(), line, &fetch), 401 | 403), "{line}");
@@ -159,7 +161,8 @@ fn a_page_of_another_origin_gets_the_grants_of_its_own_token() {
 
 #[test]
 fn the_page_key_identifies_the_relays_own_page_if_a_proxy_rewrites_the_host() {
-    let (server, token) = (start(""), user_token());
+    let server = start("");
+    let token = user_token();
     let health = send(Http::connect(&server.relay), &token, "GET /healthz", &[COOKIE]).read_response();
     assert_eq!(health.header("access-control-expose-headers"), None);
     let line = format!("GET /socket?page_key={}", health.header("aep-page-key").unwrap());
@@ -175,7 +178,8 @@ fn the_page_key_identifies_the_relays_own_page_if_a_proxy_rewrites_the_host() {
 
 #[test]
 fn a_link_from_another_site_opens_data_but_no_frame_or_session_stream() {
-    let (server, token) = (start(""), user_token());
+    let server = start("");
+    let token = user_token();
     let open = |line, destination| {
         let headers = [COOKIE, SAME_SITE, ("Sec-Fetch-Mode", "navigate"), ("Sec-Fetch-Dest", destination)];
         request_status(&server, &token, line, &headers)
@@ -186,7 +190,8 @@ fn a_link_from_another_site_opens_data_but_no_frame_or_session_stream() {
 
 #[test]
 fn an_image_or_a_prefetch_cannot_open_a_session_stream() {
-    let (server, token) = (start(""), user_token());
+    let server = start("");
+    let token = user_token();
     // Over plain HTTP, a browser sends neither `Sec-Fetch-Site` nor `Origin` with these requests.
     let cases: [(Headers, u16); 12] = [
         (&[COOKIE, BROWSER, LANGUAGE], 403),
@@ -212,7 +217,8 @@ fn an_image_or_a_prefetch_cannot_open_a_session_stream() {
 
 #[test]
 fn a_page_can_post_json_through_a_plain_http_proxy_that_reports_no_port() {
-    let (server, token) = (start(""), user_token());
+    let server = start("");
+    let token = user_token();
     let cases = [
         ("http://relay.example:8080", "application/json; charset=utf-8", false),
         ("http://relay.example:8080", "application/x-ndjson", false),
@@ -228,7 +234,8 @@ fn a_page_can_post_json_through_a_plain_http_proxy_that_reports_no_port() {
 
 #[test]
 fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
-    let (server, token) = (start("origins = 'https://relay.example'"), user_token());
+    let server = start("origins = 'https://relay.example'");
+    let token = user_token();
     let open = |headers: &[(&str, &str)]| request_status(&server, &token, "GET /aep/events?session_id=s", headers);
     assert_eq!(open(&[OTHER, BROWSER, SAME_SITE, ("Sec-Fetch-Mode", "cors")]), 403);
     assert_eq!(open(&[OTHER]), 200, "a program may send any origin");
@@ -236,7 +243,8 @@ fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
 
 #[test]
 fn listed_origins_and_relays_without_a_token_are_not_restricted() {
-    let (server, token) = (start("origins = 'https://relay.example:8443'"), user_token());
+    let server = start("origins = 'https://relay.example:8443'");
+    let token = user_token();
     assert_eq!(request_status(&server, &token, "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
     assert_eq!(request_status(&server, &token, "GET /history", &[("Origin", "https://unlisted.example"), COOKIE]), 403);
     assert_eq!(request_status(&AuthRelay::start(""), "added", "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);

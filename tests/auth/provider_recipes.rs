@@ -23,7 +23,8 @@ struct Recipe {
 }
 
 fn recipes(key: &RsaKey) -> [Recipe; 8] {
-    let (id, tenant) = ("5f0c3a52-6a0e-4d0b-9b53-0c1f6f1d2a11", "aaaabbbb-0000-cccc-1111-dddd2222eeee");
+    let id = "5f0c3a52-6a0e-4d0b-9b53-0c1f6f1d2a11";
+    let tenant = "aaaabbbb-0000-cccc-1111-dddd2222eeee";
     let google = "1234567890-abc.apps.googleusercontent.com";
     [
         Recipe {
@@ -187,7 +188,8 @@ fn each_provider_recipe_admits_its_own_users_only() {
 
 #[test]
 fn a_spiffe_bundles_certificate_authorities_do_not_verify_jwts() {
-    let (files, [authority, signer]) = (AuthFiles::new(), [None, Some("k1")].map(EdKey::new));
+    let files = AuthFiles::new();
+    let [authority, signer] = [None, Some("k1")].map(EdKey::new);
     let keys = [
         with_changes(authority.jwk(), json!({"use": "x509-svid"})),
         with_changes(signer.jwk(), json!({"use": "jwt-svid"})),

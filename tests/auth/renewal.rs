@@ -11,7 +11,8 @@ use crate::support::*;
 #[test]
 #[ignore = "needs openssl"]
 fn unusable_files_keep_their_content_and_stop_no_other_renewal() {
-    let (files, issuer) = (AuthFiles::new(), Issuer::start(&[]));
+    let files = AuthFiles::new();
+    let issuer = Issuer::start(&[]);
     let directory = files.0.clone();
     let write = |name: &str, content: &str| fs::write(directory.join(name), content).unwrap();
     let [withdrawn, kept] = [Some("k1"), Some("k2")].map(EdKey::new);

@@ -123,7 +123,8 @@ fn the_documented_recipes_work_together() {
     let blocks =
         include_str!("../../docs/guide/security.md").split("```").filter_map(|block| block.strip_prefix("toml\n"));
     let config: String = blocks.filter(|block| block.starts_with("[[auth.token]]")).collect();
-    let (files, names) = (AuthFiles::new(), ["coder", "dashboard", "approver"]);
+    let files = AuthFiles::new();
+    let names = ["coder", "dashboard", "approver"];
     for name in names.into_iter().chain(["payments"]) {
         std::fs::write(files.0.join(format!("{name}.token")), name).unwrap();
     }

@@ -92,7 +92,8 @@ fn check_history_and_cursors(home: &AuthRelay, away: &AuthRelay) {
     publish(1);
 
     for (own, team) in TEAMS.into_iter().enumerate() {
-        let (mine, theirs) = (team_session(team), team_session(TEAMS[1 - own]));
+        let mine = team_session(team);
+        let theirs = team_session(TEAMS[1 - own]);
         let list = history(team, &[]);
         assert!(list["sessions"].as_array().unwrap().len() == 1 && list["sessions"][0]["session"] == mine, "{list}");
         assert_eq!(history(team, &[("session", &mine)])["events"].as_array().unwrap().len(), 2);
@@ -122,7 +123,8 @@ fn check_approvers(home: &AuthRelay, away: &AuthRelay) {
         agent.sync_with_ping();
         agent
     });
-    let (questions, kind) = (json!([{"filter": {"type": "attention.*"}}]), "control.attention.respond");
+    let questions = json!([{"filter": {"type": "attention.*"}}]);
+    let kind = "control.attention.respond";
     for (grants, expected) in [
         (json!({"read": questions, "command": [{"type": kind}]}), &["dev-1", "ops-1"][..]),
         (json!({"read": questions, "command": [{"type": kind, "session": "ops-*"}]}), &["ops-1"]),

@@ -35,7 +35,8 @@ fn a_tenant_sees_and_changes_only_its_own_data() {
     }
 
     let id = |path, list: &str| get(&blue, path)[list][0]["id"].as_str().unwrap().to_owned();
-    let (letter, subscription) = (id("dlq", "records"), id("subscriptions", "subscriptions"));
+    let letter = id("dlq", "records");
+    let subscription = id("subscriptions", "subscriptions");
     for (token, line, status) in [
         (&red, "GET /aep/events?session_id=blue", 404),
         (&red, "POST /aep/events?session_id=blue", 404),

@@ -18,7 +18,8 @@ fn throttling_200_busy_agents_stays_within_the_memory_budget() {
     let server =
         AuthRelay::start_with(AuthFiles::new(), &config, |options| _ = options.token("main").env("AEP_LOG", "info"));
     let data = json!({"text": "x".repeat(16_000)}).to_string();
-    let (must_stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
+    let must_stop = AtomicBool::new(false);
+    let sent = AtomicU64::new(0);
     let publish = |number: usize, mut agent: Ws| {
         let frame = frame_bytes(true, opcode::TEXT, event(&format!("s{number}"), 1).data(&data).build().as_bytes());
         for _ in (0..400).take_while(|_| !must_stop.load(Ordering::Relaxed)) {

@@ -8,10 +8,11 @@ use crate::support::*;
 #[test]
 fn expiry_ends_connections_and_a_new_token_resumes_without_a_gap() {
     let server = AuthRelay::start(&format!("sessions = true\n{HS256}"));
-    let (expiry, grants) =
-        (now() + 2.5, json!({"publish": true, "read": [{"filter": {"session": "s"}}], "tenant": "t"}));
+    let expiry = now() + 2.5;
+    let grants = json!({"publish": true, "read": [{"filter": {"session": "s"}}], "tenant": "t"});
     let token = signed_token(json!({"exp": expiry, "aep": grants}));
-    let (mut sse, mut ws) = (server.open_stream(&token, &[]), server.open_websocket(&token, "a"));
+    let mut sse = server.open_stream(&token, &[]);
+    let mut ws = server.open_websocket(&token, "a");
     let mut session = server.send(&token, "GET /aep/events?session_id=s", &[], "");
     let mut before_hello = Ws::accept(server.send(&token, "GET /socket", &[], ""));
     let events = [1, 2].map(|seq| event("s", seq).build());
@@ -83,7 +84,8 @@ fn an_upload_that_outlives_its_token_is_refused() {
     // This also turns JWTs on by a reload.
     let server = AuthRelay::start("");
     server.reload(HS256);
-    let (token, body) = (token_with_grants(json!({"publish": true})), event("s", 1).build());
+    let token = token_with_grants(json!({"publish": true}));
+    let body = event("s", 1).build();
     let mut http = Http::connect(&server.relay);
     let fields = format!("Content-Type: application/json\r\nContent-Length: {}\r\nExpect: 100-continue", body.len());
     http.send(format!("POST /events HTTP/1.1\r\nHost: r\r\nAuthorization: Bearer {token}\r\n{fields}\r\n\r\n"));

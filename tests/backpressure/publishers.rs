@@ -56,7 +56,8 @@ fn assert_light_publisher_passes_flood(by: FloodBinding, cores: usize) {
             FloodBinding::WebSocket => (Ws::connect_as(&relay, "emitter", "much").into_http(), bytes),
         })
         .collect();
-    let (answered, over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let answered = AtomicUsize::new(0);
+    let over = AtomicBool::new(false);
     thread::scope(|scope| {
         for (mut http, bytes) in floods {
             let answered = &answered;

@@ -17,7 +17,8 @@ pub fn client_command(relay: &Relay, arguments: &[&str]) -> Command {
 #[ignore = "needs nats-server"]
 fn a_plain_tail_prints_only_new_events_when_its_relay_restarts() {
     let nats = Nats::start();
-    let (mut first, other) = (nats.start_relay(), nats.start_relay());
+    let mut first = nats.start_relay();
+    let other = nats.start_relay();
     first.publish(&events("old", 0..300));
     let mut tail = client_command(&first, &["tail", "-n=4"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(tail.stdout.take().unwrap()).lines().map(Result::unwrap);

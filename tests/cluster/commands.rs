@@ -40,7 +40,8 @@ fn command_reaches_its_claimant_once_and_precedes_the_reply_everywhere() {
     let mut observers = relays.each_ref().map(|relay| Sse::open(relay, "/stream"));
     let mut history = Vec::new();
     for (relay, reply) in relays.iter().zip(events("s", 1..3)) {
-        let (mut sender, sent) = (Ws::connect_as(relay, "consumer", "c"), cancel_command());
+        let mut sender = Ws::connect_as(relay, "consumer", "c");
+        let sent = cancel_command();
         sender.send_text(&sent);
         agent.expect(&[&sent]);
         agent.send_text(&reply);
@@ -56,7 +57,8 @@ fn command_reaches_its_claimant_once_and_precedes_the_reply_everywhere() {
 #[ignore = "needs nats-server"]
 fn command_rejections_consider_claims_on_every_relay_and_are_not_stored() {
     let nats = Nats::start();
-    let (a, b) = (nats.start_relay(), nats.start_relay());
+    let a = nats.start_relay();
+    let b = nats.start_relay();
     let mut sender = Ws::connect_as(&b, "consumer", "c");
     sender.send_text(cancel_command());
     expect_no_route(&mut sender, "no connected agent");
@@ -74,7 +76,8 @@ fn command_rejections_consider_claims_on_every_relay_and_are_not_stored() {
 fn roster_covers_the_cluster_even_after_the_claims_left_the_stream() {
     let nats = Nats::start();
     let a = nats.start_relay();
-    let (mut ending, closing) = (connect_claiming_agent(&a, "one"), connect_claiming_agent(&a, "two"));
+    let mut ending = connect_claiming_agent(&a, "one");
+    let closing = connect_claiming_agent(&a, "two");
     wait_until("two more heartbeats are stored", || {
         nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64() >= Some(6)
     });
@@ -96,9 +99,11 @@ fn roster_covers_the_cluster_even_after_the_claims_left_the_stream() {
 #[ignore = "needs nats-server"]
 fn paused_relay_never_delivers_a_command_that_was_refused() {
     let nats = Nats::start();
-    let (paused, other) = (nats.start_relay(), nats.start_relay());
-    let (mut stale, mut sender, sent) =
-        (connect_claiming_agent(&paused, "s"), Ws::connect_as(&other, "consumer", "c"), cancel_command());
+    let paused = nats.start_relay();
+    let other = nats.start_relay();
+    let mut stale = connect_claiming_agent(&paused, "s");
+    let mut sender = Ws::connect_as(&other, "consumer", "c");
+    let sent = cancel_command();
     assert_eq!(fetch_roster(&mut sender).len(), 1);
     paused.signal("STOP");
     sender.send_text(&sent);
@@ -118,8 +123,10 @@ fn paused_relay_never_delivers_a_command_that_was_refused() {
 fn command_held_up_by_a_partition_is_not_delivered_late() {
     let nats = Nats::start();
     let link = NatsProxy::start(nats.address());
-    let (cut_off, other) = (start_clustered_relay(&link.url(), &[]), nats.start_relay());
-    let (mut agent, mut sender) = (connect_claiming_agent(&cut_off, "s"), Ws::connect_as(&other, "consumer", "c"));
+    let cut_off = start_clustered_relay(&link.url(), &[]);
+    let other = nats.start_relay();
+    let mut agent = connect_claiming_agent(&cut_off, "s");
+    let mut sender = Ws::connect_as(&other, "consumer", "c");
     assert_eq!(fetch_roster(&mut sender).len(), 1);
     // The relay reads the offer, but its take is stuck on the way to NATS.
     link.hold_traffic(true, false);
@@ -170,7 +177,8 @@ fn agent_that_moves_to_another_relay_gets_its_claim_back() {
 #[ignore = "needs nats-server"]
 fn a_dead_connection_loses_its_claims_to_its_successor_on_another_relay() {
     let nats = Nats::start();
-    let (old, new) = (nats.start_relay(), nats.start_relay());
+    let old = nats.start_relay();
+    let new = nats.start_relay();
     crate::support::dead_connections::expect_dead_claimants_replaced(&old, &new);
     assert_eq!([&old, &new].map(|relay| relay.metric("cluster_rejected", "")), [0, 0]);
 }

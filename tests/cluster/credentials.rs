@@ -19,7 +19,8 @@ struct NatsKey {
 
 impl NatsKey {
     fn new(role: u8) -> Self {
-        let (mut seed, prefix) = ([0; 32], (role - b'A') << 3);
+        let mut seed = [0; 32];
+        let prefix = (role - b'A') << 3;
         getrandom::fill(&mut seed).unwrap();
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).unwrap();
         let public = encode_nkey(&[prefix], pair.public_key().as_ref());
@@ -65,14 +66,15 @@ fn credentials_file_needs_the_matching_seed_and_is_read_again_after_it_expires()
     let write = |key: &NatsKey, expiry: u64| {
         let claims = json!({ "type": "user", "subs": -1, "data": -1, "payload": 100_000, "exp": expiry });
         let block = |name, text| format!("-----BEGIN {name}-----\n{text}\n------END {name}------\n\n");
-        let (jwt, seed) = (account.issue_jwt(&user, claims), &key.seed);
+        let jwt = account.issue_jwt(&user, claims);
+        let seed = &key.seed;
         std::fs::write(&path, block("NATS USER JWT", &jwt) + &block("USER NKEY SEED", seed)).unwrap();
     };
     write(&other, 0);
     expect_startup_failure(&nats.url(), &[("AEP_CLUSTER_CREDS", &path)], 1, "check the credentials");
     write(&user, std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 6);
-    let (relay, sent) =
-        (start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_CREDS", &path), ("AEP_LOG", "trace")]), events("s", 0..2));
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_CREDS", &path), ("AEP_LOG", "trace")]);
+    let sent = events("s", 0..2);
     relay.post(&crate::large_events("s", 0..1, 100_000)[0]).expect_error(413, "payload-too-large");
     wait_until("the credentials expire", || relay.stderr().contains("authorization violation"));
     write(&user, 0);

@@ -36,7 +36,8 @@ fn discard_all_records(nats: &Nats) {
 fn a_cursor_resumes_exactly_on_relays_with_other_core_counts() {
     let nats = Nats::start();
     let start = |cores| start_clustered_relay(&nats.url(), &[("AEP_CORES", cores), ("AEP_BUFFER", "3")]);
-    let (first, second) = (start("2"), start("3"));
+    let first = start("2");
+    let second = start("3");
     let mut stream = CursorStream::open_at_now(&first, "{}");
     // The consumer has seen the events that get evicted.
     second.publish(&events_for_all_sessions(0..5));
@@ -86,9 +87,11 @@ fn stalled_consumers_catch_up_with_the_events_and_commands_of_another_relay() {
 #[test]
 #[ignore = "needs nats-server"]
 fn a_cursor_from_another_stream_gets_a_gap_notice() {
-    let (one, other) = (Nats::start(), Nats::start());
+    let one = Nats::start();
+    let other = Nats::start();
     let cursor = CursorStream::open_at_now(&one.start_relay(), "{}").cursor;
-    let (relay, sent) = (other.start_relay(), events_for_all_sessions(0..2));
+    let relay = other.start_relay();
+    let sent = events_for_all_sessions(0..2);
     sent.chunks(1).for_each(|event| relay.publish(event));
     assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&["unknown-cursor"], &sent));
 }

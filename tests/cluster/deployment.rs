@@ -146,7 +146,9 @@ fn start_documented_nginx(nginx: &Path, site: &ServerSandbox, relays: &[Relay; 3
 fn documented_nginx_recipe_hides_a_relay_that_is_cut_off_from_nats() {
     let nats = Nats::start();
     let nginx = require::program("nginx");
-    let (link, site, sent) = (NatsProxy::start(nats.address()), ServerSandbox::new(), events("s", 0..9));
+    let link = NatsProxy::start(nats.address());
+    let site = ServerSandbox::new();
+    let sent = events("s", 0..9);
     let relays = [
         start_clustered_relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]),
         nats.start_relay(),
@@ -177,7 +179,8 @@ fn sdk_smoke_suites_pass_through_nginx_round_robin() {
     let nginx = require::program("nginx");
     require::reference_relay();
     let python = require::python(&["aep_sdk"]);
-    let (relays, site) = ([nats.start_relay(), nats.start_relay(), nats.start_relay()], ServerSandbox::new());
+    let relays = [nats.start_relay(), nats.start_relay(), nats.start_relay()];
+    let site = ServerSandbox::new();
     let (_nginx, balancer) = start_documented_nginx(&nginx, &site, &relays);
     let mut suites = tool::command(python, &relays[0]);
     suites.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/smoke.py"), "--wait-for-streams"]);

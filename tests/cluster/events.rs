@@ -39,7 +39,8 @@ fn consumers_on_all_relays_see_one_order_of_concurrent_publishers() {
 fn accepted_event_is_in_the_next_replay_on_a_delayed_relay() {
     let nats = Nats::start();
     let link = NatsProxy::start(nats.address());
-    let (near, far) = (nats.start_relay(), start_clustered_relay(&link.url(), &[]));
+    let near = nats.start_relay();
+    let far = start_clustered_relay(&link.url(), &[]);
     link.delay(20);
     let sent = events("s", 0..25);
     for count in 1..=sent.len() {
@@ -79,10 +80,9 @@ fn strict_relay_delivers_what_a_compatible_relay_accepted() {
 #[ignore = "needs nats-server"]
 fn evicted_sessions_are_resumed_from_the_stream() {
     let nats = Nats::start();
-    let (home, small) = (
-        nats.start_relay(),
-        start_clustered_relay(&nats.url(), &[("AEP_MAX_SESSIONS", "5"), ("AEP_MAX_FROM", "50"), ("AEP_CORES", "1")]),
-    );
+    let home = nats.start_relay();
+    let small =
+        start_clustered_relay(&nats.url(), &[("AEP_MAX_SESSIONS", "5"), ("AEP_MAX_FROM", "50"), ("AEP_CORES", "1")]);
     let sent: Vec<_> = (0..30).map(|index| events(&format!("s{index:02}"), 0..6)).collect();
     home.publish(&sent.concat());
     // Redelivered events appear once.
@@ -100,7 +100,8 @@ fn evicted_sessions_are_resumed_from_the_stream() {
 #[ignore = "needs nats-server"]
 fn history_before_a_partial_refill_is_resumed_despite_a_redelivered_event() {
     let nats = Nats::start();
-    let (home, sent) = (nats.start_relay(), events("s", 0..11));
+    let home = nats.start_relay();
+    let sent = events("s", 0..11);
     home.publish(&sent[..10]);
     home.publish(&large_events("filler", 0..160, 50_000));
     home.publish(&[&sent[0], &sent[10]]);
@@ -116,7 +117,8 @@ fn history_before_a_partial_refill_is_resumed_despite_a_redelivered_event() {
 #[ignore = "needs nats-server"]
 fn history_is_resumed_after_a_refill_that_held_no_events() {
     let nats = Nats::start();
-    let (sent, filler) = (events("s", 0..5), "x".repeat(500_000));
+    let sent = events("s", 0..5);
+    let filler = "x".repeat(500_000);
     nats.start_relay().publish(&sent);
     (0..20).for_each(|_| drop(nats.request("aep.aep.log.x", &filler)));
     let late = start_clustered_relay(
@@ -131,7 +133,8 @@ fn history_is_resumed_after_a_refill_that_held_no_events() {
 #[ignore = "needs nats-server"]
 fn resume_passes_from_the_stream_to_live_events_without_gap_or_repeat() {
     let nats = Nats::start();
-    let (home, small) = (nats.start_relay(), start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "50")]));
+    let home = nats.start_relay();
+    let small = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "50")]);
     let sent = large_events("s", 0..340, 4000);
     home.publish(&sent[..300]);
     thread::scope(|scope| {
@@ -153,7 +156,8 @@ fn events_that_nats_discards_cause_a_gap_notice_even_if_they_were_in_memory() {
     let nats = Nats::start();
     let [small, medium, large] =
         ["2", "15", "100"].map(|count| start_clustered_relay(&nats.url(), &[("AEP_BUFFER", count)]));
-    let (sent, from) = (events("s", 0..20), resume_after_param(&["s"], 1));
+    let sent = events("s", 0..20);
+    let from = resume_after_param(&["s"], 1);
     large.publish(&sent[..10]);
     let last = nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap();
     large.publish(&sent[10..]);
@@ -173,7 +177,8 @@ fn a_session_over_the_cold_budget_is_read_in_parts() {
     let small = [("AEP_CLUSTER_COLD_BYTES", "3MiB"), ("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB")];
     let start =
         || start_clustered_relay(&nats.url(), &[&small[..], &[("AEP_BUFFER", "2"), ("AEP_CORES", "1")]].concat());
-    let (first, sent) = (start(), large_events("s", 0..100, 20_000));
+    let first = start();
+    let sent = large_events("s", 0..100, 20_000);
     // Some events are late, and some are sent again.
     let mut published = sent.clone();
     published.chunks_mut(9).for_each(|chunk| chunk.rotate_left(1));
@@ -223,7 +228,8 @@ fn replay_overtaken_by_eviction_continues_from_the_stream() {
     let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
     // The first part exceeds the socket buffers, so the replay stalls in it.
     let busy = [large_events("busy", 0..40, 200_000), large_events("busy", 40..201, 4000)].concat();
-    let (quiet, new) = (events("quiet", 0..3), events("new", 0..100));
+    let quiet = events("quiet", 0..3);
+    let new = events("new", 0..100);
     relay.publish(&busy[..40]);
     let mut consumer = Sse::open_with_small_buffer(&relay, &[("from", &resume_after_param(&["busy"], 0))]);
     consumer.expect(&busy[1..2]);
@@ -242,7 +248,8 @@ fn replay_overtaken_by_eviction_continues_from_the_stream() {
 fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
     let nats = Nats::start();
     let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
-    let (old, new) = (large_events("old", 0..40, 200_000), events("new", 0..100));
+    let old = large_events("old", 0..40, 200_000);
+    let new = events("new", 0..100);
     relay.publish(&old);
     let mut consumer = Sse::open_with_small_buffer(&relay, &[("from", &resume_after_param(&["old"], 0))]);
     consumer.expect(&old[1..2]);
@@ -267,10 +274,11 @@ fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
 #[ignore = "needs nats-server"]
 fn compressed_consumers_receive_the_events_of_another_relay() {
     let nats = Nats::start();
-    let (publisher, compressing) =
-        (nats.start_relay(), start_clustered_relay(&nats.url(), &[("AEP_COMPRESSION", "on")]));
+    let publisher = nats.start_relay();
+    let compressing = start_clustered_relay(&nats.url(), &[("AEP_COMPRESSION", "on")]);
     let open = || gzip::GzipStream::open(Http::connect(&compressing), &format!("/stream?access_token={TOKEN}"));
-    let (mut consumers, sent) = ([open(), open(), open()], large_events("s", 0..60, 400));
+    let mut consumers = [open(), open(), open()];
+    let sent = large_events("s", 0..60, 400);
     for batch in sent.chunks(7) {
         publisher.publish(batch);
         consumers.iter_mut().for_each(|consumer| consumer.expect(batch));
@@ -315,7 +323,8 @@ fn a_replay_includes_the_sessions_that_do_not_fit_in_the_index() {
 #[ignore = "needs nats-server"]
 fn a_relay_that_has_refilled_only_redelivered_events_resumes_from_the_stream() {
     let nats = Nats::start();
-    let (first, sent) = (nats.start_relay(), events("s", 0..100));
+    let first = nats.start_relay();
+    let sent = events("s", 0..100);
     first.publish(&sent);
     large_events("filler", 0..200, 100_000).chunks(2).for_each(|chunk| first.publish(chunk));
     first.publish(&sent[..3]);

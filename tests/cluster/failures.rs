@@ -72,8 +72,10 @@ fn isolated_relay_refuses_clients_and_recovers() {
     let link = NatsProxy::start(nats.address());
     let cut_off =
         start_clustered_relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2"), ("AEP_CLUSTER_ISOLATION_TIME", "3")]);
-    let (other, sent) = (nats.start_relay(), events("s", 0..3));
-    let (mut stream, mut socket) = (Sse::subscribe(&cut_off, &[]), Ws::connect_consumer(&cut_off, "{}"));
+    let other = nats.start_relay();
+    let sent = events("s", 0..3);
+    let mut stream = Sse::subscribe(&cut_off, &[]);
+    let mut socket = Ws::connect_consumer(&cut_off, "{}");
     other.publish(&sent[..1]);
     stream.expect(&sent[..1]);
     socket.expect(&sent[..1]);
@@ -124,7 +126,8 @@ fn stalled_nats_applies_backpressure_and_loses_nothing() {
 fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
     let nats = Nats::start();
     let relay = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]);
-    let (sent, unrouted) = (events("s", 0..2), command("control.cancel", "s").build());
+    let sent = events("s", 0..2);
+    let unrouted = command("control.cancel", "s").build();
     let mixed =
         format!("aep-cluster 1 ff 1 1\n{{\n!{{\"what\":1}}\n!{}\n{unrouted}\n{}\n", "[".repeat(100_000), sent[0]);
     for garbage in ["", "hello", "aep-cluster 7"] {
@@ -141,7 +144,8 @@ fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
 #[ignore = "needs nats-server"]
 fn record_stored_again_by_a_retry_is_applied_once() {
     let nats = Nats::start();
-    let (relay, sent) = (nats.start_relay(), events("s", 0..5));
+    let relay = nats.start_relay();
+    let sent = events("s", 0..5);
     let mut consumer = Sse::subscribe(&relay, &[]);
     for (number, floor) in [(2, 1), (1, 1), (2, 1), (3, 3), (1, 1), (3, 3), (4, 4)] {
         nats.request("aep.aep.log.x", &format!("aep-cluster 1 ff {number} {floor}\n{}\n", sent[number]));
@@ -154,8 +158,10 @@ fn record_stored_again_by_a_retry_is_applied_once() {
 fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
     let nats = Nats::start();
     let bytes = [("AEP_CLUSTER_BYTES", "4MiB")];
-    let (home, behind) = (start_clustered_relay(&nats.url(), &bytes), start_clustered_relay(&nats.url(), &bytes));
-    let (mut consumer, sent) = (Ws::connect_consumer(&behind, r#"{"session":"s"}"#), events("s", 0..3));
+    let home = start_clustered_relay(&nats.url(), &bytes);
+    let behind = start_clustered_relay(&nats.url(), &bytes);
+    let mut consumer = Ws::connect_consumer(&behind, r#"{"session":"s"}"#);
+    let sent = events("s", 0..3);
     home.publish(&sent[..1]);
     consumer.expect(&sent[..1]);
     behind.signal("STOP");
@@ -175,7 +181,8 @@ fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
 #[ignore = "needs nats-server"]
 fn deleted_stream_is_recreated_and_reported() {
     let nats = Nats::start();
-    let (relay, sent) = (nats.start_relay(), events("s", 0..11));
+    let relay = nats.start_relay();
+    let sent = events("s", 0..11);
     sent[..10].chunks(1).for_each(|event| relay.publish(event));
     nats.request("$JS.API.STREAM.DELETE.AEP_aep", "");
     wait_until("the relay starts over", || relay.metric("cluster_gaps", "") == 1 && is_ready(&relay));

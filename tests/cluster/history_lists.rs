@@ -18,7 +18,8 @@ fn event_at(session: &str, seq: u64, second: u64) -> EventBuilder {
 
 /// Starts a relay with a small index, and with a token that may read only the agent `nightly`.
 fn start(nats: &Nats) -> Relay {
-    let (config, token) = (nats.site.directory.join("relay.toml"), nats.site.directory.join("team.token"));
+    let config = nats.site.directory.join("relay.toml");
+    let token = nats.site.directory.join("team.token");
     let grants = json!({ "read": [{ "filter": { "agent": "nightly" } }] });
     std::fs::write(&token, TEAM_TOKEN).unwrap();
     std::fs::write(&config, format!("[[auth.token]]\nname = 'team'\nfile = {token:?}\ngrants = '{grants}'\n")).unwrap();

@@ -53,7 +53,8 @@ fn max_payload_lowered_under_a_running_relay_fails_only_the_oversized_request() 
             &nats.url(),
             &[("AEP_CLUSTER_PUBLISH_TIME", "60"), ("AEP_CLUSTER_ISOLATION_TIME", "0")],
         );
-        let (mut consumer, sent) = (Sse::subscribe(&relay, &[]), large_events("s", 0..2, 400_000));
+        let mut consumer = Sse::subscribe(&relay, &[]);
+        let sent = large_events("s", 0..2, 400_000);
         nats.kill();
         std::thread::scope(|scope| {
             let post = scope.spawn(|| relay.post(&large_events("big", 0..1, 600_000)[0]));
@@ -75,7 +76,8 @@ fn max_msg_size_lowered_under_running_relays_splits_batches_and_confirms_no_lost
     let link = NatsProxy::start(nats.address());
     let emitting =
         start_clustered_relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "60"), ("AEP_CLUSTER_ISOLATION_TIME", "0")]);
-    let (batching, reading) = (nats.start_relay(), nats.start_relay());
+    let batching = nats.start_relay();
+    let reading = nats.start_relay();
     let mut agent = Ws::connect_as(&emitting, "emitter", "e");
     // A relay polls the stream's limits, so it must accept the event before the limit is lowered.
     link.hold_traffic(true, false);
@@ -149,7 +151,8 @@ fn existing_stream_with_one_replica_on_three_servers_is_reported() {
 #[ignore = "needs nats-server"]
 fn unset_settings_adopt_the_values_of_an_edited_stream() {
     let nats = Nats::start();
-    let (first, sent) = (start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_STORAGE", "memory")]), events("s", 0..1));
+    let first = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_STORAGE", "memory")]);
+    let sent = events("s", 0..1);
     first.publish(&sent);
     edit_stream(&nats, "max_bytes", 32 << 20);
     edit_stream(&nats, "max_age", 3_600_000_000_000);
@@ -164,7 +167,8 @@ fn account_limits_on_streams_and_pulls_are_reported_or_respected() {
     let limits = account_config("{ max_streams: 1, store_max_stream_bytes: 300MB }", "");
     let nats = Nats::start_with(ServerSandbox::new(), &format!("{jetstream}\n{limits}"));
     expect_startup_failure(&nats.url(), &[("AEP_CLUSTER_BYTES", "")], 1, "lower AEP_CLUSTER_BYTES");
-    let (first, sent) = (nats.start_relay(), events("s", 0..40));
+    let first = nats.start_relay();
+    let sent = events("s", 0..40);
     sent.chunks(1).for_each(|event| first.publish(event));
     let second = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
     assert_eq!(replay(&second, &resume_after_param(&["s"], 0)), sent[1..]);
@@ -179,8 +183,8 @@ fn documented_permissions_are_enough() {
         format!("authorization {{ users: [{{ user: relay, password: hunter2, {} }}] }}", manual_code_block("conf"));
     let nats = Nats::start_with(ServerSandbox::new(), &format!("{JETSTREAM}\n{users}"));
     let login = [("AEP_CLUSTER_USER", "relay"), ("AEP_CLUSTER_PASSWORD", "hunter2"), ("AEP_RELAY_ID", "a")];
-    let (relay, sent) =
-        (start_clustered_relay(&nats.url(), &[&login[..], &[("AEP_BUFFER", "1")]].concat()), events("s", 0..5));
+    let relay = start_clustered_relay(&nats.url(), &[&login[..], &[("AEP_BUFFER", "1")]].concat());
+    let sent = events("s", 0..5);
     relay.publish(&sent);
     assert_eq!(replay(&relay, &resume_after_param(&["s"], 0)), sent[1..]);
     expect_startup_failure(&nats.url(), &login, 1, "already has the id");
@@ -199,8 +203,8 @@ fn relay_on_a_leaf_node_uses_the_hubs_domain() {
     expect_startup_failure(&leaf.url(), &[], 1, "set AEP_CLUSTER_DOMAIN");
     let wrong = [("AEP_CLUSTER_DOMAIN", "other"), ("AEP_CLUSTER_PUBLISH_TIME", "1")];
     expect_startup_failure(&leaf.url(), &wrong, 1, "check AEP_CLUSTER_DOMAIN");
-    let (remote, sent) =
-        (start_clustered_relay(&leaf.url(), &[("AEP_CLUSTER_DOMAIN", "hub"), ("AEP_BUFFER", "1")]), events("s", 0..5));
+    let remote = start_clustered_relay(&leaf.url(), &[("AEP_CLUSTER_DOMAIN", "hub"), ("AEP_BUFFER", "1")]);
+    let sent = events("s", 0..5);
     remote.publish(&sent);
     assert_eq!(replay(&hub.start_relay(), "all"), sent);
     assert_eq!(replay(&remote, &resume_after_param(&["s"], 0)), sent[1..]);
@@ -257,7 +261,8 @@ fn documented_commands_move_a_lone_relays_history_into_a_cluster() {
     let nats = Nats::start();
     require::program("curl");
     require::program("jq");
-    let (old, new) = (Relay::start(|options| _ = options.token(TOKEN)), nats.start_relay());
+    let old = Relay::start(|options| _ = options.token(TOKEN));
+    let new = nats.start_relay();
     let mut agent = Ws::connect_as(&old, "emitter", "e");
     let secret = event("s", 1).field("capture", r#""full""#).data(r#"{"type":"control.cancel","n":1.50}"#).build();
     let sent = [event("s", 0).build(), secret];

@@ -37,8 +37,9 @@ fn exhausted_notice_and_events(sent: &[String], first: usize) -> Vec<String> {
 #[ignore = "needs nats-server"]
 fn record_lost_from_history_is_announced_unless_memory_has_it() {
     let nats = start_nats_allowing_deletes();
-    let (large, small, sent) =
-        (nats.start_relay(), start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..9));
+    let large = nats.start_relay();
+    let small = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
+    let sent = events("s", 0..9);
     large.publish(&sent[..3]);
     let lost = publish_record(&nats, &small, &sent[3..6]);
     assert_eq!(replay(&large, "all"), sent[..6]);
@@ -56,7 +57,8 @@ fn record_lost_from_history_is_announced_unless_memory_has_it() {
 #[ignore = "needs nats-server"]
 fn loss_of_the_newest_record_of_a_session_is_announced() {
     let nats = start_nats_allowing_deletes();
-    let (small, sent) = (start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..7));
+    let small = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
+    let sent = events("s", 0..7);
     small.publish(&sent[..3]);
     let lost = publish_record(&nats, &small, &sent[3..6]);
     small.publish(&events("other", 0..1));
@@ -80,7 +82,8 @@ fn record_lost_without_a_skipped_sequence_number_is_announced() {
     // The next record reveals the loss by its number, or by its link if another relay wrote it.
     for next in ["ff 3 3", "ee 1 1 9:ff:2"] {
         let nats = Nats::start();
-        let (relay, sent) = (nats.start_relay(), events("s", 0..4));
+        let relay = nats.start_relay();
+        let sent = events("s", 0..4);
         let mut consumer = Ws::connect_consumer(&relay, "{}");
         let first = publish_record(&nats, &relay, &sent[..1]);
         let text = String::from_utf8(STANDARD.decode(first["data"].as_str().unwrap()).unwrap()).unwrap();
@@ -115,7 +118,8 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
     for lost in [13, 14, 16] {
         let nats = start_nats_allowing_deletes();
         let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
-        let (sent, cursor) = (large_events("s", 0..30, 20_000), CursorStream::open_at_now(&relay, "{}").cursor);
+        let sent = large_events("s", 0..30, 20_000);
+        let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
         let records: Vec<_> = sent.chunks(1).map(|event| publish_record(&nats, &relay, event)).collect();
         delete_record(&nats, &records[lost]);
         for from in ["all", &resume_after_param(&["s"], 0)] {
@@ -124,7 +128,8 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
         let others = [&sent[..lost], &sent[lost + 1..]].concat();
         for filter in ["{}", r#"{"session":"s"}"#] {
             let mut stream = CursorStream::resume(&relay, filter, &cursor);
-            let (mut events, mut gaps) = (Vec::new(), Vec::new());
+            let mut events = Vec::new();
+            let mut gaps = Vec::new();
             loop {
                 match stream.next_message().unwrap() {
                     CursorMessage::Event(event) => events.push(event),
@@ -142,7 +147,8 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
 #[ignore = "needs nats-server"]
 fn purging_one_session_leaves_another_that_skips_positions_readable() {
     let nats = Nats::start();
-    let (first, kept) = (nats.start_relay(), events("kept", 0..40).into_iter().step_by(10).collect::<Vec<_>>());
+    let first = nats.start_relay();
+    let kept = events("kept", 0..40).into_iter().step_by(10).collect::<Vec<_>>();
     first.publish(&kept);
     first.publish(&events("s", 0..3));
     drop(first);
@@ -157,13 +163,15 @@ fn purging_one_session_leaves_another_that_skips_positions_readable() {
 fn a_lost_record_is_counted_once_and_costs_other_sessions_no_extra_read() {
     for lost in [1, 2] {
         let nats = start_nats_allowing_deletes();
-        let (relay, sent) = (start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..3));
+        let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
+        let sent = events("s", 0..3);
         let publish_others = |seq| (0..50).for_each(|name| relay.publish(&events(&name.to_string(), seq..seq + 1)));
         publish_others(0);
         let records: Vec<_> = sent.chunks(1).map(|event| publish_record(&nats, &relay, event)).collect();
         publish_others(1);
         delete_record(&nats, &records[lost]);
-        let (answer, expected) = (replay(&relay, "all"), exhausted_notice_and_events(&sent, lost + 1));
+        let answer = replay(&relay, "all");
+        let expected = exhausted_notice_and_events(&sent, lost + 1);
         assert_eq!(answer[..expected.len()], expected);
         assert_eq!(answer.len(), expected.len() + 100);
         assert_eq!(relay.metric("cluster_gaps", ""), 1);

@@ -85,7 +85,8 @@ impl Nats {
         let start = |(index, site): (usize, ServerSandbox)| {
             let urls: Vec<String> = (0..3).filter(|to| *to != index).map(|to| routes[index][to].url()).collect();
             // Nothing listens on the advertised port, so neither servers nor relays can bypass the links.
-            let (listen, unused) = (site.address(16222), site.address(16223));
+            let listen = site.address(16222);
+            let unused = site.address(16223);
             let cluster = format!(
                 "name: test, listen: \"{listen}\", advertise: \"{unused}\", no_advertise: true, routes: {urls:?}"
             );

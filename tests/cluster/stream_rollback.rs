@@ -155,7 +155,8 @@ fn check_gap_after_all_relays_restart(loss: RollbackKind) {
 
 fn check_gap_with_a_relay_running(loss: RollbackKind) {
     let mut nats = Nats::start();
-    let (running, mut stopped) = (nats.start_relay(), nats.start_relay());
+    let running = nats.start_relay();
+    let mut stopped = nats.start_relay();
     // These cursors are not ahead of the saved data, but their consumers miss the lost events.
     let early = [publish_and_collect_cursors(&running, 0..1), publish_and_collect_cursors(&stopped, 1..2)].concat();
     let saved = SavedStream::save(&nats, loss);
@@ -226,7 +227,8 @@ fn a_recreated_stream_causes_a_gap_with_a_relay_running() {
 #[ignore = "needs nats-server"]
 fn a_restore_causes_a_gap_on_a_relay_that_was_partitioned_during_the_lost_records() {
     let mut nats = Nats::start();
-    let (cut_off, mut killed) = (nats.start_relay(), nats.start_relay());
+    let cut_off = nats.start_relay();
+    let mut killed = nats.start_relay();
     // The restart closes the paused relay's connection, so that no later record waits in its socket.
     cut_off.signal("STOP");
     nats.kill();
@@ -328,7 +330,8 @@ fn expect_each_event_once_for_two_subscriptions(relay: &Relay, cursor: &str, eve
 fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
     let mut nats = Nats::start();
     let mut relay = nats.start_relay();
-    let (mut cursors, mut sent) = (Vec::new(), Vec::new());
+    let mut cursors = Vec::new();
+    let mut sent = Vec::new();
     for round in 0..3 {
         let mut live = CursorStream::open_at_now(&relay, "{}");
         sent.push(live.read_events(publish(&relay, round..round + 1).len()));

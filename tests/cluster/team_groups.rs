@@ -101,7 +101,9 @@ struct Groups {
 
 impl Groups {
     fn start() -> Self {
-        let (nats, program, site) = (Nats::start(), require::program("nginx"), ServerSandbox::new());
+        let nats = Nats::start();
+        let program = require::program("nginx");
+        let site = ServerSandbox::new();
         let relays = GROUPS.map(|group| start_group(&nats, &site, group));
         let names = GROUPS.iter().flat_map(|group| [format!("{group}1"), format!("{group}2")]);
         let (nginx, proxy) = nginx::start(&program, &site, recipe_block("nginx"), names.zip(relays.iter().flatten()));

@@ -50,7 +50,8 @@ pub fn check_pushes_stop_when_access_ends(server: &Server, pushes: &PushServer) 
 
 pub fn check_deleted_phones_need_newer_credentials(server: &Server) {
     let owner = server.create_account("owner");
-    let (exclusive, shared) = (owner.with_new_token(), owner.with_new_token());
+    let exclusive = owner.with_new_token();
+    let shared = owner.with_new_token();
     let desktop = shared.register("desktop", &register_frame(&owner.add_device("desktop")));
     let mut lost = exclusive.connect_new_phone(&desktop.id);
     delete_device(&owner, &lost.id);

@@ -33,7 +33,8 @@ fn string_member<'a>(object: &'a Value, member: &str) -> &'a str {
 
 pub fn check_account_lifecycle(server: &Server) {
     let mut backend = Backend::connect(server);
-    let (body, path) = (r#"{"name":"zoë+a/b'@example.com"}"#, "/accounts/zo%C3%AB+a%2Fb'@example.com");
+    let body = r#"{"name":"zoë+a/b'@example.com"}"#;
+    let path = "/accounts/zo%C3%AB+a%2Fb'@example.com";
     let account = backend.request_expecting_status("POST /accounts", body, 201).json();
     backend.request_expecting_status("POST /accounts", body, 409);
     assert_eq!(
@@ -66,7 +67,8 @@ pub fn check_account_lifecycle(server: &Server) {
             "secret",
         ))
     };
-    let (mut phone, unused) = (sign_in().connect_new_phone(""), sign_in());
+    let mut phone = sign_in().connect_new_phone("");
+    let unused = sign_in();
     assert_eq!(
         backend.request_expecting_status(&format!("DELETE {path}/credentials"), "", 200).json(),
         json!({"revoked": 2})
@@ -159,7 +161,8 @@ fn long_lists_come_in_pages() {
 #[allow(clippy::print_stdout, reason = "it reports a measurement")]
 fn account_creation_benchmark() {
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
-    let (accounts, connections) = (setting("BENCH_ACCOUNTS", 10_000), setting("BENCH_CONNECTIONS", 8));
+    let accounts = setting("BENCH_ACCOUNTS", 10_000);
+    let connections = setting("BENCH_CONNECTIONS", 8);
     let server = Server::start_with_admin_api(&std::env::var("BENCH_DATABASE_URL").unwrap_or_default(), "");
     let began = Instant::now();
     create_accounts(&server, accounts, connections);

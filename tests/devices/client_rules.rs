@@ -244,7 +244,8 @@ fn push_sized_snapshot(
     bytes: usize,
     filler: &str,
 ) -> QueueOutcome {
-    let (session, thread) = ("s".to_owned(), Some(thread.to_string()));
+    let session = "s".to_owned();
+    let thread = Some(thread.to_string());
     queue.push_snapshot(Snapshot { session, thread, version: (0, revision), at: 0 }, filler.repeat(bytes))
 }
 
@@ -331,7 +332,8 @@ fn a_phone_renews_its_lease_every_20_s_and_takes_it_again_on_a_new_connection() 
             |wish: &SocketAction| matches!(wish, SocketAction::Send(frame) if frame.contains("\"active\":true"));
         wishes.iter().filter(|(_, wish)| renewal(wish)).map(|(at, _)| *at).collect()
     };
-    let (mut now, mut wishes) = (ms(0), Vec::new());
+    let mut now = ms(0);
+    let mut wishes = Vec::new();
     for until in [15_000, 30_000, 45_000] {
         wishes.extend(run_until(&mut phone, &mut now, until));
         phone.on_frame(now, &json!({"type": "pong"}));

@@ -27,7 +27,8 @@ fn replacing_a_desktop_fails_its_open_calls_without_a_grace_period() {
     let mut new = ann.register("desktop", &old.resume_frame());
     expect_replaced(&mut old);
     // What the relay says of its own comes in either order.
-    let (mut failed, mut connected) = (0, 0);
+    let mut failed = 0;
+    let mut connected = 0;
     for _ in 0..2 {
         let told = phone.read_json();
         failed += u8::from(told["error"]["code"] == -32011 && told["error"]["retryable"] == false && told["id"] == 1);

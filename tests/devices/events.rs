@@ -242,8 +242,8 @@ fn invalid_payload_names_the_field() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
     let mut desktop = ann.connect_new_desktop();
-    let (mut phone, mut without_target) =
-        (ann.connect_new_phone(&desktop.id), ann.register("mobile", &register_frame(&ann.add_device("mobile"))));
+    let mut phone = ann.connect_new_phone(&desktop.id);
+    let mut without_target = ann.register("mobile", &register_frame(&ann.add_device("mobile")));
     let expect = |route: &mut DeviceConnection, event_type: &str, payload: Value, field: &str| {
         route.send_event(event_type, payload);
         let error = expect_error(route, "invalidPayload");

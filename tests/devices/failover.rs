@@ -49,7 +49,8 @@ fn devices_move_to_the_standby_after_sigterm() {
     await_active(&first);
     let second = start_failover_relay(&url, |_| {});
     let ann = first.create_account("ann");
-    let (secret, mut desktop) = (ann.secret.clone(), ann.connect_new_desktop());
+    let secret = ann.secret.clone();
+    let mut desktop = ann.connect_new_desktop();
     let mut phone = ann.connect_new_phone(&desktop.id);
     expect_standby(&second, &secret);
     expect_no_pending_frames(&mut phone, &mut desktop);
@@ -79,7 +80,8 @@ fn a_paused_relay_closes_its_devices_and_routes_again_when_it_regains_the_lease(
         "1"
     );
     let ann = first.create_account("ann");
-    let (mut desktop, phone) = (ann.connect_new_desktop(), ann.add_device("mobile"));
+    let mut desktop = ann.connect_new_desktop();
+    let phone = ann.add_device("mobile");
 
     first.signal("STOP");
     await_active(&second);

@@ -57,7 +57,8 @@ impl PushServer {
         let shared = Arc::new((behaviour.tls.take(), gate, Mutex::new(behaviour)));
         thread::spawn(move || {
             for socket in listener.incoming().map(Result::unwrap) {
-                let (shared, sender) = (Arc::clone(&shared), sender.clone());
+                let shared = Arc::clone(&shared);
+                let sender = sender.clone();
                 thread::spawn(move || {
                     let (tls, gate, behaviour) = &*shared;
                     let mut stream: Box<dyn Duplex> = match tls.clone() {
@@ -110,9 +111,11 @@ fn read_request(stream: impl Read) -> Option<Value> {
 /// Returns the status and the body.
 fn build_response(behaviour: &mut PushServerBehaviour, notifications: &[Value]) -> (u16, String) {
     let outage = behaviour.outages.pop_front();
-    let (mut counts, mut logs) = (0, Vec::new());
+    let mut counts = 0;
+    let mut logs = Vec::new();
     for push in notifications.iter().filter(|push| push["platform"] == 1 || !behaviour.android_disabled) {
-        let (tokens, has_topic) = (push["tokens"].as_array().unwrap(), push.get("topic").is_some());
+        let tokens = push["tokens"].as_array().unwrap();
+        let has_topic = push.get("topic").is_some();
         counts += tokens.len() + usize::from(has_topic);
         let platform = if push["platform"] == 1 { "ios" } else { "android" };
         for token in tokens.iter().map(|token| token.as_str().unwrap()) {

@@ -26,7 +26,8 @@ pub struct JwtRelay {
 impl JwtRelay {
     /// Starts a relay on PostgreSQL or, if the URL is empty, on an SQLite database that `sql` initializes.
     pub fn start(database_url: &str, sql: &str) -> Self {
-        let (directory, pushes) = (scratch_directory("jwt"), PushServer::start(&[]));
+        let directory = scratch_directory("jwt");
+        let pushes = PushServer::start(&[]);
         rusqlite::Connection::open(directory.join("accounts.db")).unwrap().execute_batch(sql).unwrap();
         fs::write(directory.join("secret"), SECRET).unwrap();
         Self::write_config(&directory, "");
@@ -88,8 +89,8 @@ pub fn check_expiry_ends_only_the_connection(relay: &JwtRelay) {
     assert_eq!(read_close_frame(&mut phone), (1008, "token-expired".to_owned()));
 
     // A sign-in purges expired credentials. The close after a revocation shows that credentials were checked since.
-    let (refreshed, probe) =
-        (relay.account_with_jwt("sleeper"), relay.server.issue_credential("sleeper", &["token", "issue", "sleeper"]));
+    let refreshed = relay.account_with_jwt("sleeper");
+    let probe = relay.server.issue_credential("sleeper", &["token", "issue", "sleeper"]);
     assert_eq!(request_status(&refreshed, "GET", "/api/devices"), 200);
     let mut probing = probe.connect_new_phone("");
     relay.server.run_command(&["token", "revoke", &probe.id]);
@@ -132,7 +133,8 @@ pub fn check_logout_with_refreshed_jwt_stops_pushes(relay: &JwtRelay) {
 
 pub fn check_older_jwts_cannot_undo_deletion_or_revocation(relay: &JwtRelay) {
     let older = |id| relay.account_with_custom_jwt("victim", id, 60, 600);
-    let (owner, lost) = (relay.account_with_jwt("victim"), relay.account_with_jwt("victim"));
+    let owner = relay.account_with_jwt("victim");
+    let lost = relay.account_with_jwt("victim");
     let id = lost.add_device("mobile");
     assert_eq!(request_status(&owner, "DELETE", &format!("/api/devices/{id}")), 204);
     assert_eq!([&lost, &older("a"), &relay.account_with_jwt("victim")].map(|jwt| add_phone(jwt, &id)), [401, 409, 200]);

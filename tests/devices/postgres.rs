@@ -61,7 +61,8 @@ fn every_sslmode_connects_or_fails_as_documented() {
         "",
     );
 
-    let (file, saved) = (postgres.files.path("url"), format!("\u{feff}{}\r\n\r\n", url("secure")));
+    let file = postgres.files.path("url");
+    let saved = format!("\u{feff}{}\r\n\r\n", url("secure"));
     for bytes in [saved.clone().into_bytes(), saved.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
         fs::write(&file, bytes).unwrap();
         expect_outcome_with_setting("AEP_DATABASE_URL_FILE", &file, "");
@@ -78,7 +79,8 @@ fn every_sslmode_connects_or_fails_as_documented() {
 #[ignore = "needs PostgreSQL"]
 fn rotated_password_in_the_url_file_is_used_on_reconnect_and_does_not_block_a_reload() {
     let postgres = Postgres::start();
-    let (file, first) = (postgres.files.path("database url"), url(&[postgres.port], "plain"));
+    let file = postgres.files.path("database url");
+    let first = url(&[postgres.port], "plain");
     fs::write(&file, &first).unwrap();
     let server = Server::start(|options| _ = options.env("AEP_DATABASE_URL_FILE", &file));
     // Only the database can tell that a token is unknown.
@@ -129,7 +131,8 @@ fn the_relay_skips_silent_and_read_only_hosts_and_follows_a_failover() {
 fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
     require::program("pgbouncer");
     let mut postgres = Postgres::start();
-    let (port, pushes) = (postgres.start_pgbouncer(), PushServer::start(&[]));
+    let port = postgres.start_pgbouncer();
+    let pushes = PushServer::start(&[]);
     let pooled = url(&[port], "plain");
     let server = Server::start_with_admin_api(&pooled, &pushes.url);
     access::check_pushes_stop_when_access_ends(&server, &pushes);
@@ -150,7 +153,8 @@ fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
 fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
     require::program("pgbouncer");
     let mut postgres = Postgres::start();
-    let (port, pushes) = (postgres.start_pgbouncer(), PushServer::start(&[]));
+    let port = postgres.start_pgbouncer();
+    let pushes = PushServer::start(&[]);
     expect_outcome_with_url(&url(&[port], "plain?prepared_statements=1"), "prepared_statements must be true or false");
     let server = Server::start_with_admin_api(&url(&[postgres.port], "plain?prepared_statements=true"), &pushes.url);
     access::check_pushes_stop_when_access_ends(&server, &pushes);
@@ -174,7 +178,8 @@ fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
 #[ignore = "needs PostgreSQL"]
 fn schema_1_is_migrated_by_its_owner_and_then_served_by_a_role_without_create() {
     let postgres = Postgres::start();
-    let (restricted, pushes) = (url(&[postgres.port], "secure"), PushServer::start(&[]));
+    let restricted = url(&[postgres.port], "secure");
+    let pushes = PushServer::start(&[]);
     postgres.run_as_superuser(
         "secure",
         "ALTER DATABASE secure OWNER TO admin; REVOKE CREATE ON SCHEMA public FROM PUBLIC;

@@ -97,7 +97,8 @@ fn a_deleted_desktop_goes_offline_without_a_grace_period() {
 fn all_devices_are_offline_after_a_restart() {
     let mut server = Server::start_default();
     let ann = server.create_account("ann");
-    let (secret, desktop) = (ann.secret.clone(), ann.connect_new_desktop());
+    let secret = ann.secret.clone();
+    let desktop = ann.connect_new_desktop();
     await_listed_status(&ann, &desktop.id, "connected");
     server.crash_and_restart();
     let ann = server.account_with_secret(&secret);

@@ -90,7 +90,8 @@ fn an_alert_truncated_at_any_utf16_offset_is_pushed() {
     let units: Vec<u16> = "😀\n👍🏽é".encode_utf16().collect();
     for cut in 1..units.len() {
         // The body also has an emoji directly after a cut.
-        let (title, body) = (&units[..cut], &[&units[cut..], &units[..cut], &units[..2]].concat());
+        let title = &units[..cut];
+        let body = &[&units[cut..], &units[..cut], &units[..2]].concat();
         let payload = format!(
             r#"{{"sessionId":"s","title":{},"body":{}}}"#,
             escape_utf16_as_json(title),
@@ -282,7 +283,8 @@ fn a_queued_alert_is_not_sent_to_a_phone_that_has_logged_out_meanwhile() {
     });
     let server = server_with_push_url(&pushes.url);
     let ann = server.create_account("ann");
-    let (mut desktop, leaving) = (ann.connect_new_desktop(), ann.with_new_token());
+    let mut desktop = ann.connect_new_desktop();
+    let leaving = ann.with_new_token();
     add_phone_with_push_token(&ann, "ios", "stays");
     add_phone_with_push_token(&leaving, "ios", "leaves");
     request_notification(&mut desktop, "t", "b");
@@ -299,9 +301,11 @@ fn a_flood_of_alerts_neither_drops_nor_delays_another_accounts_alert() {
     let server = server_with_push_url(&pushes.url);
     let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
     // Two desktops stay within the rate limit.
-    let (mut first, mut second, mut quiet) =
-        (ann.connect_new_desktop(), ann.connect_new_desktop(), bob.connect_new_desktop());
-    let (mut witness, mut other_witness) = (ann.connect_new_phone(&first.id), bob.connect_new_phone(&quiet.id));
+    let mut first = ann.connect_new_desktop();
+    let mut second = ann.connect_new_desktop();
+    let mut quiet = bob.connect_new_desktop();
+    let mut witness = ann.connect_new_phone(&first.id);
+    let mut other_witness = bob.connect_new_phone(&quiet.id);
     (0..40).for_each(|number| drop(add_phone_with_push_token(&ann, "ios", &format!("ann-{number}"))));
     add_phone_with_push_token(&bob, "ios", "bob");
     (0..100).for_each(|_| request_notification(&mut first, "flood", "b"));

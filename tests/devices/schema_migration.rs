@@ -63,7 +63,8 @@ fn on_postgresql_only_migrate_upgrades_the_tables_of_a_running_older_relay() {
 
 #[test]
 fn migrate_upgrades_existing_files_and_creates_none() {
-    let (directory, pushes) = (scratch_path("migrate"), PushServer::start(&[]));
+    let directory = scratch_path("migrate");
+    let pushes = PushServer::start(&[]);
     expect_command_result(&directory, "", "migrate", 1, "found no database");
     fs::create_dir(&directory).unwrap();
     let database = Connection::open(directory.join("accounts.db")).unwrap();
@@ -85,14 +86,16 @@ fn migrate_upgrades_existing_files_and_creates_none() {
 #[ignore = "needs PostgreSQL"]
 fn migrate_prepares_device_failover_for_a_role_without_create() {
     let postgres = Postgres::start();
-    let (directory, pushes) = (scratch_path("migrate"), PushServer::start(&[]));
+    let directory = scratch_path("migrate");
+    let pushes = PushServer::start(&[]);
     postgres
         .run_as_superuser("plain", "ALTER DATABASE plain OWNER TO admin; REVOKE CREATE ON SCHEMA public FROM PUBLIC");
     postgres.run_as_superuser("plain", SCHEMA_1);
     let grant = || {
         postgres.run_as_superuser("plain", "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app")
     };
-    let (url, check) = (url(&[postgres.port], "plain"), "check-config --devices --device-failover on");
+    let url = url(&[postgres.port], "plain");
+    let check = "check-config --devices --device-failover on";
     grant();
     expect_command_result(&directory, &url, check, 2, "the role does not own account, accounts_schema,");
     expect_command_result(

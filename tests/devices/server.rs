@@ -365,7 +365,9 @@ pub fn call_frame(id: impl Into<Value>) -> Value {
 }
 
 pub fn reply_frame(request: &Value, result: impl Into<Value>) -> Value {
-    let (id, route, result) = (&request["id"], &request["route"], result.into());
+    let id = &request["id"];
+    let route = &request["route"];
+    let result = result.into();
     json!({"type": "rpc.response", "id": id, "route": route, "final": true, "result": result})
 }
 

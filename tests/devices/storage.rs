@@ -20,7 +20,8 @@ pub fn check_migrated_data_is_intact(server: &Server, pushes: &PushServer) {
         |label| server.account_with_secret(SCHEMA_1.lines().find_map(|line| line.strip_prefix(label)).unwrap());
     let id = |number: u8| format!("00000000-0000-4000-8000-{number:012}");
     let sign_in = |name| server.issue_credential(name, &["token", "issue", name]);
-    let (token, key) = (secret("-- token: "), secret("-- key: "));
+    let token = secret("-- token: ");
+    let key = secret("-- key: ");
     assert_eq!(key.list_devices().iter().map(|device| &device["name"]).collect::<Vec<_>>(), ["büro", "phone"]);
     assert!(server.run_command(&["key", "list", "ann"]).ends_with("read    unknown  never\n"));
     assert_eq!(
@@ -55,7 +56,8 @@ pub fn check_revocation_works_after_a_restore(server: &Server, sql: impl Fn(&str
         sql(&format!("BEGIN; {} COMMIT;", all.concat()));
     };
     let ann = server.create_account("restored");
-    let (mut revoked_later, mut kept) = (ann.connect_new_phone(""), ann.with_new_token().connect_new_phone(""));
+    let mut revoked_later = ann.connect_new_phone("");
+    let mut kept = ann.with_new_token().connect_new_phone("");
     for table in ["credential", "revoked", "revocations"] {
         sql(&format!("CREATE TABLE backup_{table} AS SELECT * FROM {table}"));
     }
@@ -76,7 +78,8 @@ pub fn check_revocation_works_after_a_restore(server: &Server, sql: impl Fn(&str
 
 #[test]
 fn a_schema_1_database_is_migrated_without_data_loss() {
-    let (directory, pushes) = (scratch_directory("schema1"), PushServer::start(&[]));
+    let directory = scratch_directory("schema1");
+    let pushes = PushServer::start(&[]);
     Connection::open(directory.join("accounts.db")).unwrap().execute_batch(SCHEMA_1).unwrap();
     let server = Server::start_in_directory(directory, "", |options| {
         options.env("AEP_PUSH_URL", &pushes.url);
@@ -95,7 +98,8 @@ fn a_token_revoked_after_a_restore_loses_its_connection() {
 fn after_a_clean_exit_the_database_file_alone_has_everything() {
     let mut server = Server::start_with_admin_api("", "");
     let ann = server.create_account("ann");
-    let (id, secret) = (ann.add_device("desktop"), ann.secret.clone());
+    let id = ann.add_device("desktop");
+    let secret = ann.secret.clone();
     assert!(server.terminate().success());
     let copy = scratch_directory("copy");
     fs::copy(server.directory().join("accounts.db"), copy.join("accounts.db")).unwrap();

@@ -122,7 +122,8 @@ fn an_update_reaches_the_phones_that_watch_its_session_and_no_others() {
         phone.watch_session(session);
         (phone, desktop.expect_interest_update(session, true)["authorizationGeneration"].take())
     };
-    let ((mut a, of_a), (mut b, of_b)) = (watch("a"), watch("b"));
+    let (mut a, of_a) = watch("a");
+    let (mut b, of_b) = watch("b");
     let mut stranger = bob.connect_new_phone(&foreign.id);
     stranger.watch_session("a");
     let of_stranger = foreign.expect_interest_update("a", true)["authorizationGeneration"].take();

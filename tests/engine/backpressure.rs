@@ -47,7 +47,8 @@ fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
         let filler = "1".repeat(100_000);
         let mut publisher = server.connect();
         let mut read_event = || assert_eq!(reader.read_event().map(|event| event.len()), Some(100_000));
-        let (mut published, mut read) = (0, 0);
+        let mut published = 0;
+        let mut read = 0;
         let checked_admits = || {
             let seen = fetch_admission_levels(&server);
             assert!(seen.starts_with("[Everything, "), "{cores} cores: {seen}");

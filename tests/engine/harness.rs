@@ -30,7 +30,8 @@ pub fn start(cores: usize) -> Server {
 }
 
 pub fn start_with(cores: usize, change: impl FnOnce(&mut Limits, &mut Settings)) -> Server {
-    let (mut limits, mut settings) = (Limits::default(), Settings::default());
+    let mut limits = Limits::default();
+    let mut settings = Settings::default();
     change(&mut limits, &mut settings);
     settings.rules.queue_bytes_max = settings.rules.queue_bytes_max.min(limits.write_queue_bytes_max);
     let cuts = settings.cuts.clone();

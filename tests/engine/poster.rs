@@ -17,7 +17,8 @@ use crate::subprocess;
 const LETTERS: usize = 100_000;
 
 fn start_with_poster(cores: usize, limits: Limits) -> (Server, Settings, Poster<DemoMail>) {
-    let (settings, metrics) = (Settings::default(), Metrics::new(cores));
+    let settings = Settings::default();
+    let metrics = Metrics::new(cores);
     let bound = bind(cores, limits, &metrics);
     let poster = bound.poster();
     (start_bound_engine(bound, &metrics, |_| DemoService::new(settings.clone())), settings, poster)
@@ -33,9 +34,11 @@ fn mail_from_another_thread_arrives_in_order_and_respects_backpressure() {
         let (server, settings, poster) = start_with_poster(cores, Limits::default());
         let room = Limits::default().stage_bytes();
         settings.keeps_ingest.store(true, Ordering::Relaxed);
-        let (waits, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let waits = Arc::new(AtomicBool::new(false));
+        let sent = Arc::new(AtomicUsize::new(0));
         let sender = {
-            let (waits, sent) = (Arc::clone(&waits), Arc::clone(&sent));
+            let waits = Arc::clone(&waits);
+            let sent = Arc::clone(&sent);
             spawn("sender", move || {
                 // Half of them by a clone: the order is the thread's.
                 let posters = [poster.clone(), poster];
@@ -82,7 +85,8 @@ fn posted_mail_wakes_an_idle_core() {
     let (server, settings, poster) = start_with_poster(2, Limits::default());
     let before = server.iteration_count();
     for number in 0..200 {
-        let (ingest, to) = (number % 2 == 0, CoreId((number / 2 % 2) as u16));
+        let ingest = number % 2 == 0;
+        let to = CoreId((number / 2 % 2) as u16);
         if ingest {
             poster.send_ingest(to, numbered_mail(ingest, number));
         } else {
@@ -97,7 +101,8 @@ fn posted_mail_wakes_an_idle_core() {
 
 #[test]
 fn mail_and_clients_that_arrive_before_the_start_are_served_after_it() {
-    let (settings, metrics) = (Settings::default(), Metrics::new(2));
+    let settings = Settings::default();
+    let metrics = Metrics::new(2);
     let bound = bind(2, Limits::default(), &metrics);
     let poster = bound.poster();
     let mut client = Client::connect(tcp_address(bound.address()));

@@ -54,7 +54,8 @@ impl Deployment {
         for event in &self.replayed {
             assert_eq!(&next(), event, "{}", self.url);
         }
-        let (mut join, mut second) = (Some(join), None);
+        let mut join = Some(join);
+        let mut second = None;
         for seq in 50..90 {
             if seq == 60 {
                 // Any SSE client has had a heartbeat by the time that a newer stream has had two.

@@ -38,8 +38,8 @@ fn change_networks() {
         let listed = relay.get("/connections").json();
         matches!(&listed["connections"].as_array().unwrap()[..], [only] if only["sessions"][0] == "s")
     });
-    let (mut sender, answer) =
-        (Ws::connect_as(&relay, "consumer", "page"), command("control.attention.respond", "s").build());
+    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    let answer = command("control.attention.respond", "s").build();
     sender.send_text(&answer);
     new.expect(&[answer]);
 }

@@ -53,7 +53,8 @@ impl DefaultProxy {
     }
 
     fn start(name: &str, command: impl FnOnce(&Path, SocketAddr) -> Command) -> Self {
-        let (address, directory) = (free_address(), scratch_directory(name));
+        let address = free_address();
+        let directory = scratch_directory(name);
         let program = Program::start(command(&directory, address).stderr(Stdio::null()));
         wait_until(&format!("{name} listens"), || TcpStream::connect(address).is_ok());
         Self { program, address, directory }

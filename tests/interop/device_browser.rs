@@ -54,7 +54,8 @@ fn a_page_from_another_origin_registers_devices_and_makes_a_call() {
     let (report, result) = mpsc::channel();
     thread::spawn(move || {
         for socket in site.incoming().map_while(Result::ok) {
-            let (page, report) = (page.clone(), report.clone());
+            let page = page.clone();
+            let report = report.clone();
             thread::spawn(move || {
                 for line in BufReader::new(&socket).lines().map_while(Result::ok).take_while(|line| !line.is_empty()) {
                     if let Some(text) = line.strip_prefix("GET /result/") {

@@ -29,7 +29,8 @@ pub struct Firefox {
 
 impl Firefox {
     pub fn open(relay: &Relay, url: &str) -> Self {
-        let (address, home) = (free_address(), scratch_directory("firefox"));
+        let address = free_address();
+        let home = scratch_directory("firefox");
         let mut command = tool::command("geckodriver", relay);
         command.args(["--host", "127.0.0.1", "--port", &address.port().to_string(), "--websocket-port", "0"]);
         command.arg("--profile-root").arg(&home).env("HOME", &home).env("MOZ_CRASHREPORTER_DISABLE", "1");
@@ -83,7 +84,8 @@ impl Firefox {
     /// Sends a WebDriver command to the session, and returns its value.
     #[track_caller]
     fn post(&self, path: &str, body: &Value) -> Value {
-        let (address, body) = (self.address, body.to_string());
+        let address = self.address;
+        let body = body.to_string();
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         let headers = format!("Host: {address}\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());

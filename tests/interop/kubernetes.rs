@@ -45,7 +45,8 @@ impl Pod {
         let validator = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/manifests.py");
         let objects = expect_success(Command::new(python::interpreter()).arg(validator).arg(file.trim()));
         let objects: Vec<Value> = serde_json::from_str(&objects).unwrap();
-        let (service, template) = (&objects[0]["spec"], &objects[1]["spec"]["template"]);
+        let service = &objects[0]["spec"];
+        let template = &objects[1]["spec"]["template"];
         assert_eq!(service["selector"], template["metadata"]["labels"]);
         let pod = Self { spec: template["spec"].clone(), root };
         assert_eq!(pod.address(&service["ports"][0]["targetPort"]), pod.address(&"http".into()));

@@ -30,7 +30,8 @@ fn run_script(name: &str, modules: &[&str]) {
     command.env("PYTHONHASHSEED", "0");
     // Hypothesis writes caches into the working directory.
     let output = command.current_dir(scratch_directory("openapi-script")).output().unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}\n{stderr}");
 }
 

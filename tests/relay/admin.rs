@@ -73,7 +73,8 @@ fn admin_listener_is_disabled_by_default() {
 fn each_invalid_admin_request_gets_its_error_status() {
     let watched = AdminRelay::start(|_| {});
 
-    let (token, json) = (("Authorization", "Bearer operator"), ("Content-Type", "application/json"));
+    let token = ("Authorization", "Bearer operator");
+    let json = ("Content-Type", "application/json");
     let own = "http://relay.test";
     for (method, target, fields, status) in [
         ("GET", "/state", vec![], 401),

@@ -207,7 +207,8 @@ fn wrong_token_missing_listener_and_bad_arguments_give_one_line_errors() {
 
 #[test]
 fn drain_with_the_admin_flag_stops_that_relay_and_not_the_one_in_the_environment() {
-    let (in_environment, mut named) = (AdminRelay::start(), AdminRelay::start());
+    let in_environment = AdminRelay::start();
+    let mut named = AdminRelay::start();
     let port = named.url.rsplit(':').next().unwrap();
     assert_eq!(in_environment.run_for_json(&["drain", "--admin", port, "--spread=0s"])[0]["draining"], true);
     assert!(named.relay.exit_status().success());

@@ -55,7 +55,8 @@ fn expect_clients_on_one_core(relay: &Relay) {
         wait_until("the previous connections are closed", || connection_cores(relay).is_empty());
         let mut sse = Sse::subscribe(relay, &[("filter", &session_filter(&session))]);
         let mut consumer = Ws::connect_consumer(relay, &session_filter(&session));
-        let (mut emitter, mut publisher) = (Ws::connect_as(relay, "emitter", &session), Http::connect(relay));
+        let mut emitter = Ws::connect_as(relay, "emitter", &session);
+        let mut publisher = Http::connect(relay);
         let events = numbered_events(&session, 1..=6);
         for pair in events.chunks(2) {
             emitter.send_text(&pair[0]);

@@ -56,7 +56,8 @@ fn each_wrong_format_is_refused_with_its_cause_and_the_remedy() {
 
 #[test]
 fn other_errors_get_no_advice_about_batches() {
-    let (relay, sent) = (Relay::start_default(), event("s", 0).build());
+    let relay = Relay::start_default();
+    let sent = event("s", 0).build();
     for (body, code) in [
         (sent[..sent.len() - 1].to_owned(), "invalid-json"),
         (format!("{sent}x\n{sent}"), "invalid-json"),
@@ -98,7 +99,8 @@ fn a_pretty_printed_batch_above_the_line_limit_is_not_told_to_split() {
 
 #[test]
 fn a_batch_in_a_websocket_message_is_refused_with_the_remedy() {
-    let (relay, events) = (Relay::start_default(), events(1));
+    let relay = Relay::start_default();
+    let events = events(1);
     let mut socket = Ws::connect_as(&relay, "emitter", "a");
     for message in
         [json!(events).to_string(), join_events(&events, false, "\n"), join_events(&events, false, ""), "{".into()]

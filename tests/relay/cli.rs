@@ -312,7 +312,9 @@ fn a_small_plain_number_for_a_long_duration_gets_a_warning() {
 #[test]
 #[ignore = "slow"]
 fn the_help_of_every_subcommand_has_an_example() {
-    let (mut paths, mut checked, mut missing) = (vec![String::new()], 0, Vec::new());
+    let mut paths = vec![String::new()];
+    let mut checked = 0;
+    let mut missing = Vec::new();
     while let Some(path) = paths.pop() {
         let words: Vec<&str> = path.split_whitespace().collect();
         let help = run_for_stdout(&[&["help"], &words[..]].concat(), &[]);
@@ -334,7 +336,8 @@ fn the_help_of_every_subcommand_has_an_example() {
 #[test]
 fn startup_and_check_config_refuse_unusable_files_alike() {
     let file = TempFile::with_content("plain-file", b"not JSON");
-    let (missing, data) = (format!("{}-missing/file", file.path()), format!("{}-data", file.path()));
+    let missing = format!("{}-missing/file", file.path());
+    let data = format!("{}-data", file.path());
     for (variable, value, reason) in [
         ("AEP_DATA_DIR", file.path(), "Not a directory"),
         ("AEP_DATA_DIR", &format!("{}/below", file.path()), "Not a directory"),
@@ -419,7 +422,8 @@ fn the_demo_uses_loopback_and_a_fresh_token_whatever_the_environment() {
                 .token("own");
         });
         wait_until("the instructions are printed", || demo.stdout().contains("Ctrl-C"));
-        let (stdout, prefix) = (demo.stdout(), format!("http://127.0.0.1:{}/#token=", demo.address().port()));
+        let stdout = demo.stdout();
+        let prefix = format!("http://127.0.0.1:{}/#token=", demo.address().port());
         let token = stdout
             .split_whitespace()
             .find_map(|word| word.strip_prefix(&prefix)?.split('&').next())

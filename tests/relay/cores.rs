@@ -121,7 +121,8 @@ impl ExpectedEvents {
         match message {
             Message::Event { id, data, .. } => {
                 let value: Value = serde_json::from_str(data).expect("JSON");
-                let (session, seq) = (value["session"].as_str().unwrap(), value["seq"].as_u64().unwrap());
+                let session = value["session"].as_str().unwrap();
+                let seq = value["seq"].as_u64().unwrap();
                 assert_eq!(id.as_deref(), Some(format!("{session}:0:{seq}").as_str()));
                 self.on_event(session, seq);
             }
@@ -254,8 +255,8 @@ fn read_up_to(promise: &mut ExpectedEvents, budget: u64, mut one: impl FnMut(&mu
 
 /// The positions of those sessions that the filter names.
 fn positions_matching_filter(from: &str, filter: &str) -> String {
-    let (from, filter): (Vec<Value>, Value) =
-        (serde_json::from_str(from).unwrap(), serde_json::from_str(filter).unwrap());
+    let from: Vec<Value> = serde_json::from_str(from).unwrap();
+    let filter: Value = serde_json::from_str(filter).unwrap();
     let named = filter["session"].as_array().unwrap();
     Value::from_iter(from.into_iter().filter(|position| named.contains(&position["session"]))).to_string()
 }
@@ -270,12 +271,14 @@ fn run_load(cores: usize, buffer: u64) -> u64 {
     let gaps = thread::scope(|scope| {
         let consumers: Vec<_> = (0..CONSUMERS)
             .map(|index| {
-                let (relay, progress) = (&relay, &progress);
+                let relay = &relay;
+                let progress = &progress;
                 scope.spawn(move || run_consumer(relay, index, progress))
             })
             .collect();
         for index in 0..PUBLISHERS {
-            let (relay, progress) = (&relay, &progress);
+            let relay = &relay;
+            let progress = &progress;
             scope.spawn(move || run_publisher(relay, index, PUBLISHERS, progress));
         }
         consumers.into_iter().map(|consumer| consumer.join().expect("a consumer's promise is kept")).sum()
@@ -391,7 +394,8 @@ fn eviction_under_concurrent_publishers_matches_some_serial_order() {
         let writes: Vec<(String, u64, u64)> = thread::scope(|scope| {
             let writers: Vec<_> = (0..8)
                 .map(|writer| {
-                    let (relay, tick) = (&relay, &tick);
+                    let relay = &relay;
+                    let tick = &tick;
                     scope.spawn(move || {
                         let mut http = Http::connect(relay);
                         let write = |seq: u64| {

@@ -164,7 +164,8 @@ fn embedded_relay_leaks_nothing_and_leaves_its_host_process_alone() {
     // The binary would refuse to start with any of these.
     command.envs([("AEP_MAX_BODY", "much"), ("AEP_CONFIG", "/missing"), ("LISTEN_FDS", "1")]);
     let output = command.env("NOTIFY_SOCKET", &notify).output().unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && stderr.is_empty(), "{stdout}{stderr}");
     let printed: Vec<&str> = stdout.lines().filter(|line| !line.is_empty()).collect();
     assert!(matches!(printed[..], ["running 1 test", ".", result] if result.contains(" 1 passed;")), "{stdout}");

@@ -470,7 +470,8 @@ fn stray_bytes_such_as_bom_and_nul_are_rejected_with_the_cause() {
     ] {
         assert!(expect_rejected(&relay, body, "invalid-json").contains("NUL"));
     }
-    let (before, after) = (br#"{"a":""#, br#""}"#);
+    let before = br#"{"a":""#;
+    let after = br#""}"#;
     for bytes in [
         &b"\xff"[..],
         b"\xfe",

@@ -158,7 +158,8 @@ fn large_event_stays_in_order_among_small_ones() {
     let (second, second_lowered) =
         large_event_and_lowered_form(2, &format!("{{\"a\":1,\n\"result\":\"{}\"}}", "x".repeat(3 << 20)), "{\"a\":1}");
     let second = second.replace('\n', " ");
-    let (first, third) = (event("s", 1).build(), event("s", 3).build());
+    let first = event("s", 1).build();
+    let third = event("s", 3).build();
     let sent = [first.clone(), second, third.clone()];
     relay.publish(&sent);
     full.expect(&sent);

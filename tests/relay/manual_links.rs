@@ -90,7 +90,8 @@ fn pages_that_the_code_and_its_messages_name_exist() {
     // `releases.rs` reads the manuals of earlier releases.
     let files = ["src", "perf", "benches", "tests", ".ci", ".github"].into_iter().flat_map(files_under);
     let files = files.filter(|path| !["tests/sessions/releases.rs", file!()].contains(&path.as_str()));
-    let (mut found, mut missing) = (0, Vec::new());
+    let mut found = 0;
+    let mut missing = Vec::new();
     for path in files {
         let Ok(text) = fs::read_to_string(repository_root().join(&path)) else { continue };
         for named in named_pages(&text) {

@@ -140,7 +140,8 @@ fn description_is_public_on_the_main_listener_and_protected_on_the_admin_listene
 #[test]
 fn security_lists_the_places_that_accept_the_token() {
     let relay = start_with_admin(|_| ());
-    let (main, admin) = (fetch_openapi_document(relay.address()), fetch_openapi_document(relay.admin_address()));
+    let main = fetch_openapi_document(relay.address());
+    let admin = fetch_openapi_document(relay.admin_address());
     assert_eq!(main["paths"]["/history"]["get"]["security"], json!([{"token": []}, {"tokenInQuery": []}]));
     assert_eq!(main["paths"]["/history"]["delete"]["security"], json!([{"token": []}]));
     assert_eq!(admin["paths"]["/state"]["get"]["security"], json!([{"token": []}]));
@@ -158,7 +159,8 @@ fn relay_without_a_token_describes_no_security_scheme() {
 
 #[test]
 fn reload_that_adds_a_token_changes_the_description() {
-    let (file, token_file) = (scratch_path("openapi.toml"), scratch_path("openapi-token"));
+    let file = scratch_path("openapi.toml");
+    let token_file = scratch_path("openapi-token");
     fs::write(&token_file, "sesame").unwrap();
     fs::write(&file, "").unwrap();
     let relay = Relay::start(|options| {

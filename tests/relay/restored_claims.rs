@@ -59,7 +59,8 @@ fn reconnected_agent_receives_commands_for_its_unfinished_sessions() {
 #[test]
 fn claims_pass_to_the_new_connection_when_the_old_one_ends_later() {
     let relay = start(4);
-    let (mut sender, mut old) = (Ws::connect_as(&relay, "consumer", "page"), connect_agent(&relay, "coder"));
+    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    let mut old = connect_agent(&relay, "coder");
     publish(&mut old, &event("s", 1));
     let mut new = connect_agent(&relay, "coder");
     publish(&mut new, &event("other", 1));
@@ -81,7 +82,8 @@ fn a_dead_connection_gives_way_to_its_successor_and_a_live_one_does_not() {
 #[test]
 fn another_instance_agent_or_a_consumer_gets_no_claims() {
     let relay = start(2);
-    let (mut sender, mut coder) = (Ws::connect_as(&relay, "consumer", "page"), connect_agent(&relay, "coder"));
+    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    let mut coder = connect_agent(&relay, "coder");
     publish(&mut coder, &event("s", 1));
     drop(coder);
     await_roster(&mut sender, &[]);
@@ -107,7 +109,8 @@ fn restored_claim_yields_to_another_claimant_until_its_agent_publishes() {
     let mut sender = Ws::connect_as(&relay, "consumer", "page");
     publish(&mut connect_agent(&relay, "coder"), &event("s", 1));
     await_roster(&mut sender, &[]);
-    let (mut coder, mut successor) = (connect_agent(&relay, "coder"), connect_agent(&relay, "successor"));
+    let mut coder = connect_agent(&relay, "coder");
+    let mut successor = connect_agent(&relay, "successor");
     publish(&mut successor, &event("s", 2));
     await_roster(&mut sender, &[("coder", "s"), ("successor", "s")]);
     expect_routed(&mut sender, "s", &mut successor);
@@ -128,7 +131,8 @@ fn claims_survive_a_restart_with_a_snapshot_and_another_core_count() {
     publish(&mut coder, &event("s", 1).kind("attention.requested"));
     assert_eq!(relay.terminate().code(), Some(0));
     let relay = start(3);
-    let (mut sender, mut coder) = (Ws::connect_as(&relay, "consumer", "page"), connect_agent(&relay, "coder"));
+    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    let mut coder = connect_agent(&relay, "coder");
     await_roster(&mut sender, &[("coder", "s")]);
     expect_routed(&mut sender, "s", &mut coder);
 }

@@ -249,7 +249,8 @@ fn drop_notices_count_exactly_the_dropped_events() {
     let mut stream = Sse::open_with_small_buffer(&relay, &[]);
     let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
     ws.subscribe("s", "");
-    let (mut by_stream, mut by_socket) = (DeliveryTally::new(), DeliveryTally::new());
+    let mut by_stream = DeliveryTally::new();
+    let mut by_socket = DeliveryTally::new();
     // Ten events are read for every two hundred published.
     let mut seq = 0;
     while seq < EVENTS {
@@ -354,7 +355,8 @@ fn command_is_rejected_when_its_targets_queue_is_full() {
     let mut sender = Ws::connect_as(&relay, "consumer", "controller");
     // Events that may be dropped fill its queue to the brim and do not cut it. The system's own buffers grow a little
     // at first.
-    let (mut seq, mut full) = (0, 0);
+    let mut seq = 0;
+    let mut full = 0;
     while full < 5 {
         let dropped = relay.metric("dropped", "");
         relay.publish(&event_series("noise", seq + 1..=seq + BATCH, "info"));

@@ -84,7 +84,8 @@ fn small_requests_and_messages_never_wait_for_receive_memory() {
         let mut stream = Sse::open(&relay, "/stream");
         let mut early = Ws::connect_consumer(&relay, "{}");
         let blanks = " ".repeat(MIB);
-        let (mut post, mut message) = (None, None);
+        let mut post = None;
+        let mut message = None;
         if websocket {
             message = Some(start_partial_message(&relay, &blanks, HELD));
         } else {

@@ -60,7 +60,8 @@ fn a_thousand_vanished_consumers_fit_in_a_budget_of_256_mib() {
     assert!(most < 64 * MIB, "the sockets hold {} MiB", most / MIB);
 
     wait_until("the metric reports the kernel memory", || {
-        let (reported, held) = (relay.metric("socket_bytes", "") as usize, kernel_bytes(&relay));
+        let reported = relay.metric("socket_bytes", "") as usize;
+        let held = kernel_bytes(&relay);
         // The metric includes the kernel's overhead for each segment.
         held > 16 * MIB && (held..2 * held).contains(&reported)
     });

@@ -202,7 +202,8 @@ proptest! {
         let relay = Relay::start_default();
         let events: Vec<String> = (0_u64..).zip(notations).map(|(at, (epoch_notation, seq_notation))| {
             // As texts, 8 and 9 would sort after 10.
-            let (epoch, seq) = (8 + at / 6, 7 + at % 6);
+            let epoch = 8 + at / 6;
+            let seq = 7 + at % 6;
             let epoch = ["N", "N.0", "N.7", "\"N\"", "N0e-1"][epoch_notation].replace('N', &epoch.to_string());
             let seq = ["N", "N.0", "N0e-1"][seq_notation].replace('N', &seq.to_string());
             event("s", at).field("epoch", &epoch).field("seq", &seq).build()

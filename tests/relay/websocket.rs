@@ -129,7 +129,8 @@ fn upgrade_and_frames_may_be_split_at_any_byte() {
         let mut socket = Ws::accept(http);
         assert_eq!(socket.read_json()["type"], "hello");
         assert_eq!(socket.read_json(), json!({"type": "subscribed", "id": "s"}));
-        let (mut pongs, mut texts) = (Vec::new(), Vec::new());
+        let mut pongs = Vec::new();
+        let mut texts = Vec::new();
         while pongs.is_empty() || texts.len() < 2 {
             let frame = socket.recv();
             let list = if frame.opcode == opcode::PONG { &mut pongs } else { &mut texts };
@@ -300,7 +301,8 @@ fn a_character_may_be_split_across_fragments() {
         socket.send_frame(index + 1 == sent.len(), code, &[byte]);
         socket.send_frame(true, opcode::PING, &[byte, b'?']);
     }
-    let (mut pongs, mut text) = (Vec::new(), None);
+    let mut pongs = Vec::new();
+    let mut text = None;
     while text.is_none() || pongs.len() < sent.len() {
         let frame = socket.recv();
         match frame.opcode {

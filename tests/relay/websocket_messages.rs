@@ -495,7 +495,8 @@ fn subscriptions_sent_together_share_one_replay() {
         })
         .collect();
     socket.send(asked);
-    let (mut answers, mut delivered) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut delivered = Vec::new();
     while answers.len() < 20 || delivered.len() < events.len() {
         let text = socket.read_text();
         if text.starts_with(r#"{"type":"subscribed""#) { answers.push(text) } else { delivered.push(text) }

@@ -34,7 +34,8 @@ fn urgent_events_commands_and_replies_flush_delayed_events() {
     let relay = start_relay(|options| {
         options.token("secret");
     });
-    let (mut stream, mut socket) = (Sse::open(&relay, "/stream"), Ws::connect_consumer(&relay, "{}"));
+    let mut stream = Sse::open(&relay, "/stream");
+    let mut socket = Ws::connect_consumer(&relay, "{}");
     let mut agent =
         Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
     let began = Instant::now();
@@ -82,7 +83,8 @@ fn held_events_arrive_in_few_writes_when_the_delay_ends() {
     });
     let mut streams: Vec<Sse> = (0..20).map(|_| Sse::open(&relay, "/stream")).collect();
     let events: Vec<String> = (1..=40).map(|seq| event("s", seq).build()).collect();
-    let (before, began) = (relay.metric("writes", ""), Instant::now());
+    let before = relay.metric("writes", "");
+    let began = Instant::now();
     events.iter().for_each(|event| relay.publish(&[event]));
     streams.iter_mut().for_each(|stream| stream.expect(&events));
     // The other writes are the responses to the publisher and to the first request for metrics.

@@ -70,7 +70,8 @@ fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
 fn a_failed_backup_overwrites_nothing_and_leaves_no_database() {
     let mut server = Server::start_default();
     server.kill();
-    let (source, copy) = (server.directory(), server.directory().join("copy"));
+    let source = server.directory();
+    let copy = server.directory().join("copy");
     let refused =
         |source: &Path, target: &Path, reason| expect_failure(source, &["backup", target.to_str().unwrap()], reason);
     refused(&source.join("missing"), &copy, "no database to back up");

@@ -391,7 +391,8 @@ fn parse_stream_message(text: &str) -> StreamMessage {
     match (id, rest) {
         (Some(id), []) => StreamMessage::Place(id),
         (id, [kind, data]) => {
-            let (kind, data) = (field(kind, "event: "), field(data, "data: "));
+            let kind = field(kind, "event: ");
+            let data = field(data, "data: ");
             let (Some(kind), Some(data)) = (kind, data) else { panic!("not a message of the contract: {text:?}") };
             let event: Value = serde_json::from_str(&data).expect("an event is JSON");
             assert_eq!(event["type"], kind);

@@ -70,7 +70,8 @@ fn while_the_disk_stalls_a_task_is_not_sent_and_untracked_events_go_on() {
     server.subscribe("ordered", &mut ordered, tracked_subscription());
     server.subscribe("queued", &mut queued, with_member(tracked_subscription(), "prefetch", 1));
     let file = stall_disk(&server);
-    let (task, mark) = (task(), event("tool.call.started", json!({})));
+    let task = task();
+    let mark = event("tool.call.started", json!({}));
     thread::scope(|scope| {
         let answer = scope.spawn(|| server.post_to_session("ordered", task.to_string()).status);
         wait_until("the relay has the task", || server.stats_count("pending") == 2);

@@ -277,7 +277,9 @@ fn a_json_array_is_refused_with_advice_to_use_ndjson() {
 
 #[test]
 fn a_batch_in_another_wrong_format_is_refused_with_its_cause_and_the_remedy() {
-    let (server, a, b) = (Server::start_default(), task(), task());
+    let server = Server::start_default();
+    let a = task();
+    let b = task();
     for (kind, body, status, cause) in [
         ("application/x-ndjson", format!("{a:#}\n{b:#}"), 400, "pretty-printed"),
         ("application/x-ndjson", format!("{a}{b}"), 400, "--data-binary"),

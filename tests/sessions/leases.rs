@@ -102,7 +102,8 @@ fn a_batch_of_progress_renews_leases_and_reaches_every_watching_session_in_order
             // The rare topic first appears late in a batch, so that ending the batch early drops its watchers.
             let topic = |index: usize| if index % 50 == 40 { "rare" } else { "common" };
             let watch = |index: usize| {
-                let (name, topic) = (format!("watcher-{index}"), ["common", "rare"][index % 2]);
+                let name = format!("watcher-{index}");
+                let topic = ["common", "rare"][index % 2];
                 let mut stream = Stream::open_first(&server, &name);
                 server.subscribe(&name, &mut stream, json!({"topic": topic}));
                 (stream, topic)

@@ -170,7 +170,8 @@ fn a_refused_restore_changes_nothing() {
 #[ignore = "needs PostgreSQL"]
 fn a_restored_postgresql_dump_reuses_no_cursor_after_the_manuals_statement() {
     let postgres = Postgres::start();
-    let (database, admin) = (url(&[postgres.port], "plain?sslmode=disable"), postgres.admin_url("plain"));
+    let database = url(&[postgres.port], "plain?sslmode=disable");
+    let admin = postgres.admin_url("plain");
     let start = || {
         let server = Server::start(|options| {
             options.env("AEP_SESSION_DATABASE_URL", &database).env("AEP_LEASE_TIME", 120);

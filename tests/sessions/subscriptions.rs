@@ -340,7 +340,8 @@ fn a_batch_reaches_many_sessions_with_each_ones_own_sequences_and_cursors() {
         let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
         let topics = ["a", "b", "c"];
         let subscribe = |n: usize| {
-            let (name, mut stream) = (n.to_string(), Stream::open(&server, &n.to_string()));
+            let name = n.to_string();
+            let mut stream = Stream::open(&server, &n.to_string());
             let cursor = stream.expect_event("session.ready")["delivery"]["cursor"].as_str().unwrap().replace(".1", "");
             let ids = [n, n + 1].map(|n| server.subscribe(&name, &mut stream, json!({"topic": topics[n % 3]})));
             (stream, cursor, ids)

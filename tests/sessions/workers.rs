@@ -81,7 +81,8 @@ fn the_age_of_the_oldest_waiting_task_survives_a_restart_and_ends_when_it_is_sen
         .iter()
         .for_each(|session| server.open_and_subscribe(session, with_member(tracked_subscription(), "prefetch", 1)));
     assert_eq!(age(&server), 0);
-    let (start, tasks) = (std::time::Instant::now(), [task()]);
+    let start = std::time::Instant::now();
+    let tasks = [task()];
     server.post_as_publisher(&tasks);
     wait_until("the task ages", || age(&server) >= 2);
     assert!(age(&server) <= start.elapsed().as_secs() + 1, "the ages of the cores must not add up");

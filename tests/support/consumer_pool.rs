@@ -247,7 +247,8 @@ fn parse_chunk(bytes: &[u8]) -> Option<(ReceivedUnit<'_>, usize)> {
 /// The first frame and its whole length.
 #[track_caller]
 fn parse_frame(bytes: &[u8]) -> Option<(ReceivedUnit<'_>, usize)> {
-    let (&first, &second) = (bytes.first()?, bytes.get(1)?);
+    let &first = bytes.first()?;
+    let &second = bytes.get(1)?;
     assert!(first & 0xF0 == 0x80 && second & 0x80 == 0, "whole and unmasked: {first:x} {second:x}");
     let (head, length) = match second {
         126 => (4, usize::from(u16::from_be_bytes(bytes.get(2..4)?.try_into().unwrap()))),

@@ -29,7 +29,8 @@ pub(super) fn is_enabled_by_default() -> bool {
 }
 
 static ORIGINAL: LazyLock<PathBuf> = LazyLock::new(|| {
-    let (directory, mut options) = (scratch_directory("old-sessions"), Options::default());
+    let directory = scratch_directory("old-sessions");
+    let mut options = Options::default();
     options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display());
     let mut relay = Relay::spawn(options);
     Vec::from_iter((0..COUNT).map(session_event)).chunks(BATCH).for_each(|batch| relay.publish(batch));

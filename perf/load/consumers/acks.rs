@@ -60,7 +60,8 @@ impl Acknowledger {
         plans: &[ConsumerPlan],
         registry: &Registry,
     ) -> Result<Self, Failure> {
-        let (mut checks, mut connections) = (Vec::new(), Vec::new());
+        let mut checks = Vec::new();
+        let mut connections = Vec::new();
         for (index, watched) in plans.iter().filter_map(|plan| plan.session_stream.clone()).enumerate() {
             checks.push(StreamChecker::new(Arc::clone(&watched.workload), watched.acknowledges));
             let connect = || {
@@ -70,7 +71,8 @@ impl Acknowledger {
                 socket.set_nonblocking(true).map_err(|error| target.connection_failure(error))?;
                 let http =
                     Connection::new(target, PublishTransport::Http, TcpStream::from_std(socket), registry, token)?;
-                let (workload, session) = (watched.workload, watched.session);
+                let workload = watched.workload;
+                let session = watched.session;
                 Ok(AckConnection { http, workload, session, waiting: Vec::new(), posted: Vec::new() })
             };
             connections.push(watched.acknowledges.then(connect).transpose()?);
@@ -133,7 +135,8 @@ impl Acknowledger {
         registry: &Registry,
         response_times: &mut Histogram<u64>,
     ) -> Result<(), Failure> {
-        let (now, consumer) = (self.shared.now(), token - self.checks.len());
+        let now = self.shared.now();
+        let consumer = token - self.checks.len();
         let (Some(Some(connection)), Some(check)) = (self.connections.get_mut(consumer), self.checks.get_mut(consumer))
         else {
             return Ok(());

@@ -76,7 +76,8 @@ impl CatchUp<'_> {
             .collect();
         let published = self.shared.published_counts();
         let evicted = self.evicted_counts(&published)?;
-        let (mut events, mut progress_at) = (Events::with_capacity(1024), Instant::now());
+        let mut events = Events::with_capacity(1024);
+        let mut progress_at = Instant::now();
         while progress_at.elapsed() < timeout {
             let mut is_complete = true;
             for reader in &mut readers {
@@ -119,7 +120,8 @@ impl CatchUp<'_> {
     /// Reads what has arrived, and resumes from the cursor if the connection has ended. Returns whether a new event
     /// arrived.
     fn read(&mut self, CatchUpConsumer { token, consumer, stats }: &mut CatchUpConsumer<'_>) -> Result<bool, Failure> {
-        let (mut has_new_event, mut refusal) = (false, None);
+        let mut has_new_event = false;
+        let mut refusal = None;
         consumer.end_stall();
         let status = consumer.on_ready(self.target, true, self.buffer, &mut |check, message| match message {
             ServerMessage::Event(event, labels) => match check

@@ -157,10 +157,12 @@ impl ConsumerWorker {
             }
             return;
         };
-        let (now, measured_from) = (shared.now(), shared.measured_from.load(Ordering::Relaxed));
-        let (mut summary, uses_cursor) = (ReadSummary::default(), consumer.plan.uses_cursor);
-        let (from_beginning, mut is_joining) =
-            (consumer.plan.from_beginning, !consumer.was_open && !consumer.plan.stalls);
+        let now = shared.now();
+        let measured_from = shared.measured_from.load(Ordering::Relaxed);
+        let mut summary = ReadSummary::default();
+        let uses_cursor = consumer.plan.uses_cursor;
+        let from_beginning = consumer.plan.from_beginning;
+        let mut is_joining = !consumer.was_open && !consumer.plan.stalls;
         let status = consumer.on_ready(target, closed, buffer, &mut |check, message| match message {
             ServerMessage::Event(event, labels) => {
                 let received = acknowledger.verify_event(index, reader, event, labels.as_ref());
@@ -245,7 +247,8 @@ impl ConsumerWorker {
             ConnectionStatus::Open => {}
             ConnectionStatus::Failed(failure) => self.shared.fail(failure),
             ConnectionStatus::Ended(why) | ConnectionStatus::Broken(why) => {
-                let (is_open, was_open) = (consumer.is_open(), consumer.was_open);
+                let is_open = consumer.is_open();
+                let was_open = consumer.was_open;
                 consumer.disconnect();
                 if !is_open {
                     self.shared.fail(if was_open {
@@ -283,7 +286,8 @@ impl ConsumerWorker {
     /// Finishes every consumer's checks and returns the results.
     fn close(mut self, buffer: &mut [u8]) -> ConsumerStats {
         if !self.shared.is_stopped() && !self.shared.is_publishing_stopped() {
-            let (target, shared) = (&*self.target, &*self.shared);
+            let target = &*self.target;
+            let shared = &*self.shared;
             let catch_up = CatchUp { target, shared, poll: &mut self.poll, verifier: &mut self.reader, buffer };
             match catch_up.run(&mut self.consumers) {
                 Ok(stats) => self.seen.caught_up = stats,

@@ -166,7 +166,9 @@ impl MessageSplitter {
     fn on_message(&mut self, message: &[u8], on: MessageHandler<'_>) -> Result<(), ProtocolError> {
         let unrecognized = || ProtocolError::new(format!("received an unrecognized SSE message: {}", excerpt(message)));
         let mut fields = Fields::default();
-        let (mut is_comment, mut has_retry, is_relay) = (false, false, self.dialect != SseDialect::Any);
+        let mut is_comment = false;
+        let mut has_retry = false;
+        let is_relay = self.dialect != SseDialect::Any;
         self.joined.clear();
         let mut rest = message.get(..message.len() - 1).unwrap_or_default();
         while let Some(end) = memchr(b'\n', rest) {

@@ -219,7 +219,9 @@ mod tests {
 
     /// Decodes a response in pieces of `piece` bytes. Returns the content and whether it is complete.
     fn decode_body(response: &[u8], piece: usize) -> Result<(Vec<u8>, bool), ProtocolError> {
-        let (mut reader, mut body, mut all) = (HeadReader::default(), None, Vec::new());
+        let mut reader = HeadReader::default();
+        let mut body = None;
+        let mut all = Vec::new();
         for cut in response.chunks(piece) {
             let mut rest = cut;
             if body.is_none() {

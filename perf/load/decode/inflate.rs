@@ -20,11 +20,13 @@ type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), ProtocolError>;
 fn inflate(state: &mut Decompress, input: &mut &[u8], sink: Sink<'_>) -> Result<bool, ProtocolError> {
     let mut buffer = [0; STEP_BYTES];
     loop {
-        let (taken, made) = (state.total_in(), state.total_out());
+        let taken = state.total_in();
+        let made = state.total_out();
         let status = state.decompress(input, &mut buffer, FlushDecompress::None);
         let status =
             status.map_err(|error| ProtocolError::new(format!("received corrupt compressed data: {error}")))?;
-        let (taken, made) = ((state.total_in() - taken) as usize, (state.total_out() - made) as usize);
+        let taken = (state.total_in() - taken) as usize;
+        let made = (state.total_out() - made) as usize;
         *input = &input[taken..];
         sink(&buffer[..made])?;
         if status == Status::StreamEnd || (made < STEP_BYTES && (input.is_empty() || taken + made == 0)) {
@@ -125,7 +127,8 @@ mod tests {
     use super::*;
 
     fn gunzip(body: &[u8], piece: usize) -> Result<Vec<u8>, ProtocolError> {
-        let (mut gzip, mut text) = (GzipBody::new(), Vec::new());
+        let mut gzip = GzipBody::new();
+        let mut text = Vec::new();
         let mut append = |bytes: &[u8]| {
             text.extend_from_slice(bytes);
             Ok(())

@@ -139,7 +139,8 @@ pub(crate) mod testing {
         input: &[u8],
         piece: usize,
     ) -> (Vec<String>, Vec<u8>, Result<(), ProtocolError>) {
-        let (mut all, mut reply) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut reply = Vec::new();
         let result = input.chunks(piece).try_for_each(|cut| {
             decoder.feed(cut, &mut reply, &mut |message| {
                 all.push(match message {

@@ -310,7 +310,8 @@ impl EventVerifier {
 
     /// Returns whether the labels match the event's position and type.
     fn has_matching_labels(&self, event: &[u8], mark: EventMark, labels: &SseLabels<'_>) -> bool {
-        let (mut session, mut seq) = ([0; 20], [0; 20]);
+        let mut session = [0; 20];
+        let mut seq = [0; 20];
         let mut number = |id: &[u8]| {
             let id = id.strip_prefix(self.session.as_bytes())?;
             let id = id.strip_prefix(format_decimal(&mut session, mark.session.into()))?;

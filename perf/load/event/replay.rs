@@ -89,7 +89,8 @@ impl TraceReplay {
 
     /// Returns the recorded time from the event `seq` to the session's next event.
     pub(crate) fn pause_after(&self, session: u32, seq: u64) -> Duration {
-        let ((event, lap), (next, next_lap)) = (self.template(session, seq), self.template(session, seq + 1));
+        let (event, lap) = self.template(session, seq);
+        let (next, next_lap) = self.template(session, seq + 1);
         match (event.time, next.time) {
             (Some(time), Some(next)) if lap == next_lap => next.saturating_sub(time),
             _ => self.trace.typical_gap,
@@ -139,8 +140,10 @@ impl TraceReplay {
     fn template(&self, session: u32, seq: u64) -> (&Template, u64) {
         let recorded = self.trace.sessions.len();
         let events = &self.trace.sessions[session as usize % recorded].events;
-        let (copy, copies) = (session as usize / recorded, self.names.len().div_ceil(recorded));
-        let (position, length) = (seq - 1 + (copy * events.len() / copies) as u64, events.len() as u64);
+        let copy = session as usize / recorded;
+        let copies = self.names.len().div_ceil(recorded);
+        let position = seq - 1 + (copy * events.len() / copies) as u64;
+        let length = events.len() as u64;
         (&events[(position % length) as usize], position / length)
     }
 
@@ -278,17 +281,21 @@ mod tests {
 
     #[test]
     fn the_first_pass_changes_only_the_session_and_the_position() {
-        let (mut expected, replay) = (recorded_events().remove(1), build_replay(&recorded_events(), 2));
+        let mut expected = recorded_events().remove(1);
+        let replay = build_replay(&recorded_events(), 2);
         let name = replay.session_name(0);
         assert!(name.len() == 32 && expected["session"] != name, "{name}");
-        (expected["session"], expected["source"]) = (name.into(), format!("aep://host/{name}").into());
-        (expected["seq"], expected["epoch"]) = (2.into(), 0.into());
+        expected["session"] = name.into();
+        expected["source"] = format!("aep://host/{name}").into();
+        expected["seq"] = 2.into();
+        expected["epoch"] = 0.into();
         assert_eq!(String::from_utf8(replayed_event(&replay, 0, 2)).unwrap(), expected.to_string());
     }
 
     #[test]
     fn repetitions_are_valid_events_with_new_ids_and_the_same_vocabulary() {
-        let (replay, mut ids) = (build_replay(&recorded_events(), 9), HashSet::new());
+        let replay = build_replay(&recorded_events(), 9);
+        let mut ids = HashSet::new();
         for (session, seq) in (0..9).flat_map(|session| (1..=12).map(move |seq| (session, seq))) {
             let event: Value = serde_json::from_slice(&replayed_event(&replay, session, seq)).unwrap();
             assert!(ids.insert(event["id"].to_string()), "{event}");

@@ -82,7 +82,8 @@ impl SessionWorkload {
     }
 
     fn fixed_text(&self, strand: u32, time: &str) -> FixedText {
-        let (run, is_tracked) = (self.run, self.is_tracked(strand));
+        let run = self.run;
+        let is_tracked = self.is_tracked(strand);
         let delivery = if is_tracked && !self.retry.is_empty() {
             format!(",\"delivery\":{{{}}}}}", self.retry.trim_start_matches(','))
         } else {

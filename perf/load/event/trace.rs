@@ -84,7 +84,9 @@ impl Trace {
             return Err("the file is UTF-16; convert it to UTF-8".into());
         }
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-        let (mut sessions, mut numbers, mut skipped) = (Vec::<RecordedSession>::new(), HashMap::new(), 0);
+        let mut sessions = Vec::<RecordedSession>::new();
+        let mut numbers = HashMap::new();
+        let mut skipped = 0;
         let lines = (1..).zip(bytes.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty()) {
             let Some((name, event)) = parse_event(line).map_err(|why| format!("line {number}: {why}"))? else {
@@ -119,7 +121,8 @@ fn parse_event(line: &[u8]) -> Result<Option<(String, Template)>, String> {
     let (Some(_), Some(event_type)) = (event["aep"].as_str(), event["type"].as_str()) else {
         return Err("not an AEP event: expected a JSON object with the strings `aep` and `type`".into());
     };
-    let (name, seq) = (&event["session"], &event["seq"]);
+    let name = &event["session"];
+    let seq = &event["seq"];
     if name.is_null() || seq.is_null() {
         return Ok(None);
     }
@@ -169,7 +172,10 @@ struct Scalar<'a> {
 
 /// Lists the string and number values of a valid JSON object.
 fn find_scalars(text: &[u8]) -> Vec<Scalar<'_>> {
-    let (mut found, mut attribute, mut depth, mut at) = (Vec::new(), &text[..0], 0_usize, 0);
+    let mut found = Vec::new();
+    let mut attribute = &text[..0];
+    let mut depth = 0_usize;
+    let mut at = 0;
     while let Some(&byte) = text.get(at) {
         let start = at;
         at += 1;
@@ -201,7 +207,8 @@ fn find_scalars(text: &[u8]) -> Vec<Scalar<'_>> {
 /// Lists the runs of letters and digits in the part `within` of a JSON string. Escape sequences separate words.
 fn find_words(text: &[u8], within: Range<usize>) -> Vec<Range<usize>> {
     let is_word = |byte: &&u8| byte.is_ascii_alphanumeric() || !byte.is_ascii();
-    let (mut found, mut at) = (Vec::new(), within.start);
+    let mut found = Vec::new();
+    let mut at = within.start;
     while at < within.end {
         let rest = &text[at..within.end];
         let length = rest.iter().take_while(is_word).count();

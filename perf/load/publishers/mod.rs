@@ -191,7 +191,8 @@ impl Publishers {
     fn record_unanswered(&mut self, phase: &Phase, now: u64) {
         let followers = self.shared.mean_followers();
         for batch in self.publishers.iter().flat_map(|publisher| publisher.connection.unanswered_batches()) {
-            let (due, age) = (batch.due.saturating_sub(phase.start), now.saturating_sub(batch.due));
+            let due = batch.due.saturating_sub(phase.start);
+            let age = now.saturating_sub(batch.due);
             self.stats.response_times.record(due, age);
             let deliveries = (batch.events as f64 * followers).round() as u64;
             if deliveries > 0 {
@@ -297,7 +298,8 @@ impl Publishers {
         }
         let ready = self.events.iter().filter(|event| event.token() != GATE);
         let ready: Vec<(usize, bool)> = ready.map(|event| (event.token().0, event.is_read_closed())).collect();
-        let (now, start) = (self.shared.now(), phase.map_or(0, |phase| phase.start));
+        let now = self.shared.now();
+        let start = phase.map_or(0, |phase| phase.start);
         for (index, closed) in ready {
             let Publisher { connection, busy_since, .. } = &mut self.publishers[index];
             let answered = connection.on_ready(closed, self.poll.registry(), &mut |batch| {

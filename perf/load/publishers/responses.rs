@@ -79,7 +79,8 @@ mod tests {
     fn assert_response_summary(responses: &[&str], expected: &ResponseSummary) {
         let input = responses.concat().into_bytes();
         for piece in 1..=input.len() {
-            let (mut responses, mut answers) = (HttpResponseDecoder::default(), ResponseSummary::default());
+            let mut responses = HttpResponseDecoder::default();
+            let mut answers = ResponseSummary::default();
             for cut in input.chunks(piece) {
                 responses.feed(cut, &mut answers).unwrap();
             }

@@ -51,7 +51,8 @@ impl PublisherStats {
 
     /// Returns the median time between a busy connection's responses, if that is too long for the rate.
     fn excessive_response_interval(&self) -> Option<Duration> {
-        let (period, gap) = (self.period?, Duration::from_nanos(self.response_gaps.value_at_percentile(50.0)));
+        let period = self.period?;
+        let gap = Duration::from_nanos(self.response_gaps.value_at_percentile(50.0));
         (gap > period.mul_f64(1.05)).then_some(gap)
     }
 

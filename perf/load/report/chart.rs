@@ -142,7 +142,8 @@ pub(super) fn plot_latency_by_second(title: &str, seconds: &[SecondStats]) -> Op
     let points = |of: fn(&SecondStats) -> Option<f64>| -> Vec<(f64, f64)> {
         seconds.iter().filter_map(|second| Some((second.second as f64 + 0.5, of(second)?.max(0.1)))).collect()
     };
-    let (p50, p99) = (points(|second| second.p50_us), points(|second| second.p99_us));
+    let p50 = points(|second| second.p50_us);
+    let p99 = points(|second| second.p99_us);
     let end = p99.get(1..)?.last()?.0 + 0.5;
     let least = p50.iter().map(|(_, micros)| *micros).fold(f64::MAX, f64::min);
     let (low, high) = padded_range(least, p99.iter().map(|(_, micros)| *micros).fold(0.0, f64::max));

@@ -22,7 +22,8 @@ const RELATIVE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl Report {
     pub(crate) fn histogram_log(&self) -> io::Result<Vec<u8>> {
-        let (mut log, mut serializer) = (Vec::new(), V2DeflateSerializer::new());
+        let mut log = Vec::new();
+        let mut serializer = V2DeflateSerializer::new();
         let title = self.times.as_ref().map_or("Nothing", |times| times.title);
         let mut writer = IntervalLogWriterBuilder::new()
             .add_comment(&format!("aep-load {VERSION} {}: {title} in nanoseconds", self.scenario))
@@ -46,7 +47,8 @@ impl Report {
             );
         }
         let first = intervals.iter().map(|(start, _)| *start).min().unwrap_or_default();
-        let (mut whole, mut seconds) = (compact_histogram(), BTreeMap::new());
+        let mut whole = compact_histogram();
+        let mut seconds = BTreeMap::new();
         for (start, times) in &intervals {
             add_histogram(&mut whole, times);
             let second = (*start - first).as_secs_f64().round() as u64;
@@ -68,7 +70,9 @@ fn read_log(path: &Path) -> Result<Vec<(Duration, Histogram<u64>)>, String> {
     // Editors add a byte order mark or blank lines, change the line endings, or remove the last one.
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
     let text: String = lines.flat_map(|line| [line, "\n"]).collect();
-    let (mut start, mut base, mut intervals) = (Duration::ZERO, None, Vec::new());
+    let mut start = Duration::ZERO;
+    let mut base = None;
+    let mut intervals = Vec::new();
     for entry in IntervalLogIterator::new(text.as_bytes()) {
         match entry.map_err(|_| INVALID)? {
             LogEntry::StartTime(time) => start = time,

@@ -146,7 +146,8 @@ fn render_ratio(figure: &Figure) -> String {
 }
 
 fn render_row(figure: &Figure) -> String {
-    let ((value, unit), range) = (figure.display_value_and_unit(), figure.format_range());
+    let (value, unit) = figure.display_value_and_unit();
+    let range = figure.format_range();
     format!("<tr><td>{}</td><td>{value}</td><td>{unit}</td><td>{range}</td></tr>\n", escape_html(&figure.label()))
 }
 

@@ -419,7 +419,8 @@ impl Report {
         let width = self.figures.iter().map(|figure| figure.label().len()).max().unwrap_or(0);
         let mut text = format!("aep-load {}\n", self.parameters.join(" "));
         for figure in &self.figures {
-            let ((value, unit), range) = (figure.display_value_and_unit(), figure.format_range());
+            let (value, unit) = figure.display_value_and_unit();
+            let range = figure.format_range();
             let range = if range.is_empty() { range } else { format!("({range})") };
             let line = format!("  {:width$}  {value:>14} {unit:5} {range}", figure.label());
             text.push_str(line.trim_end());

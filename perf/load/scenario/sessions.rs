@@ -24,7 +24,8 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
     let rig = Harness::new(&common, workload(0).strand_count())?;
     let workload = workload(rig.shared.run);
     let mut report = Report::new("sessions");
-    let (pending, memory) = (rig.target.pending_delivery_count()?, rig.server_memory());
+    let pending = rig.target.pending_delivery_count()?;
+    let memory = rig.server_memory();
     open_sessions(&rig, &workload, arguments.subscribers)?;
     let fleet = rig.start_consumers(plan_streams(&rig, &workload, arguments))?;
     let generator = EventGenerator::from_fixed_text(rig.shared.run, load.size, workload.fixed_texts(&now_rfc3339()));

@@ -58,7 +58,9 @@ mod tests {
 
     #[test]
     fn page_is_small_and_has_no_external_urls() {
-        let (html, css, js) = (MARKUP, STYLE, SCRIPT.as_str());
+        let html = MARKUP;
+        let css = STYLE;
+        let js = SCRIPT.as_str();
         assert!(html.len() + css.len() + js.len() <= 48 << 10);
         for text in [html, css, js] {
             // The command line that the page displays contains the relay's own URL.

@@ -54,7 +54,8 @@ impl AttributeSummary {
             self.kinds[byte] |= mask;
         }
         self.add_agent(event.agent());
-        let (time_ms, severity) = (event.time_ms(), event.severity() as usize);
+        let time_ms = event.time_ms();
+        let severity = event.severity() as usize;
         self.earliest_ms = self.earliest_ms.min(time_ms);
         self.latest_ms[severity] = self.latest_ms[severity].max(time_ms);
         self.captures |= 1 << event.capture() as u8;

@@ -39,8 +39,11 @@ pub(super) fn plan_batch_load(
     let later = upcoming_sessions(catalog, search, page, first)?.into_iter().filter(|session| session.name() != name);
     let later = later.filter(|session| catalog.fully_indexed_session(session.name()).is_some() && !is_loaded(session));
     let later = later.filter_map(|session| Some((session, session.single_part_bytes()?)));
-    let (mut names, mut best) = (Vec::new(), None);
-    let (mut after, mut until, mut bytes) = (u64::MAX, 0, 0);
+    let mut names = Vec::new();
+    let mut best = None;
+    let mut after = u64::MAX;
+    let mut until = 0;
+    let mut bytes = 0;
     for (session, own_bytes) in [(first, first.single_part_bytes()?)].into_iter().chain(later) {
         after = after.min(session.known_since() - 1).max(catalog.expired_until());
         until = until.max(session.last_arrival());

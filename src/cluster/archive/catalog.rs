@@ -119,7 +119,8 @@ impl StreamCatalog {
 
     pub(in crate::cluster) fn add(&mut self, event: &Event<'_>, arrival: u64) {
         let Some(name) = event.session() else { return };
-        let (floor, part_bytes) = (self.floor, PART_BYTES_MAX.min(self.bytes_max / 8));
+        let floor = self.floor;
+        let part_bytes = PART_BYTES_MAX.min(self.bytes_max / 8);
         let add = |session: &mut CatalogSession| session.add(event, arrival, floor, part_bytes);
         let Some(&slot) = self.by_name.get(name) else {
             let mut session = CatalogSession::new(name.into(), event, arrival, !self.may_have_dropped(name));
@@ -161,7 +162,8 @@ impl StreamCatalog {
 
     fn update<T>(&mut self, slot: u32, change: impl FnOnce(&mut CatalogSession) -> T) -> Option<T> {
         let session = self.slots[slot as usize].as_deref_mut()?;
-        let (rank, before) = (session.rank(), session.bytes());
+        let rank = session.rank();
+        let before = session.bytes();
         let result = change(session);
         let after = session.bytes();
         self.entry_bytes = self.entry_bytes + after.0 - before.0;

@@ -72,7 +72,8 @@ fn split_batch(batch: StreamChunk) -> Vec<(ChunkKey, StreamChunk)> {
 }
 
 async fn read_chunk(context: &ClusterContext, request: &ChunkRequest) -> Result<StreamChunk, String> {
-    let (parser, mut attempts) = (&mut Parser::lenient(context.shared.fingerprinter.clone()), 0);
+    let parser = &mut Parser::lenient(context.shared.fingerprinter.clone());
+    let mut attempts = 0;
     let chunk = loop {
         attempts += 1;
         match ChunkLoader::new(context, parser, request).read().await {
@@ -119,7 +120,8 @@ fn drop_before_last_loss(chunk: &mut StreamChunk, gap: u64) {
 
 /// Places a part's events that have no position, and sorts it.
 fn sort_part(chunk: &mut StreamChunk, catalog: &StreamCatalog, name: &str) {
-    let (session, mut highest) = (catalog.session(name), None);
+    let session = catalog.session(name);
+    let mut highest = None;
     chunk.events.retain(|event| session.is_none_or(|session| !session.is_duplicate(event.key.arrival())));
     for event in &mut chunk.events {
         highest = highest.max(event.position);
@@ -149,7 +151,8 @@ struct ChunkLoader<'a> {
 
 impl<'a> ChunkLoader<'a> {
     fn new(context: &'a ClusterContext, parser: &'a mut Parser, request: &'a ChunkRequest) -> Self {
-        let (catalog, is_part) = (context.catalog(), !matches!(request.key.0, ChunkKind::Window(_)));
+        let catalog = context.catalog();
+        let is_part = !matches!(request.key.0, ChunkKind::Window(_));
         let bytes_max = if is_part { catalog.bytes_max() } else { WINDOW_BYTES_MAX.min(catalog.bytes_max() / 4) };
         let chunk = StreamChunk { until: request.until.unwrap_or(catalog.read_until()), ..StreamChunk::default() };
         Self {
@@ -181,7 +184,8 @@ impl<'a> ChunkLoader<'a> {
         }
         // Retention may have overtaken the reader. Only the records that are still stored are certain to be contiguous.
         check_expiry(self.context).await?;
-        let (floor, mut chunk) = (self.context.catalog().expired_until(), self.chunk);
+        let floor = self.context.catalog().expired_until();
+        let mut chunk = self.chunk;
         let lost = self.missing.iter().filter(|(sequence, _)| self.numbering.arrival_before(*sequence) > floor);
         chunk.holes = lost.map(|(_, before)| chunk.until.min(*before)).collect();
         chunk.holes.sort_unstable();
@@ -210,7 +214,8 @@ impl<'a> ChunkLoader<'a> {
 
     /// Sorts the events of several sessions, and ends the window where it is full or one of them has ended.
     fn merge_window(&mut self) {
-        let (StreamChunk { events, until, .. }, mut bytes) = (&mut self.chunk, 0);
+        let StreamChunk { events, until, .. } = &mut self.chunk;
+        let mut bytes = 0;
         events.sort_by_key(|event| event.key.arrival());
         let last = events.iter().find(|event| {
             bytes += event.bytes();
@@ -222,8 +227,11 @@ impl<'a> ChunkLoader<'a> {
 
     /// Reads the records of one session, or all. A session's next record is read too, because it links to the last.
     async fn read_subject(&mut self, name: Option<&Arc<str>>) -> Result<(), String> {
-        let (context, numbering, after) = (self.context, self.numbering, self.request.key.1);
-        let (first, end) = (numbering.sequence_of(after + 1).max(1), numbering.sequence_of(self.chunk.until));
+        let context = self.context;
+        let numbering = self.numbering;
+        let after = self.request.key.1;
+        let first = numbering.sequence_of(after + 1).max(1);
+        let end = numbering.sequence_of(self.chunk.until);
         let newest = name.and_then(|name| Some(context.catalog().session(name)?.last_arrival()));
         if newest.is_some_and(|newest| newest <= after) {
             return Ok(());
@@ -235,11 +243,15 @@ impl<'a> ChunkLoader<'a> {
             None => Some(end),
         };
         let mut reader = context.stream.read(first, subject.unwrap_or_default()).await?;
-        let (mut events, mut bytes, mut seen, mut next) = (VecDeque::new(), 0, HashSet::new(), first);
+        let mut events = VecDeque::new();
+        let mut bytes = 0;
+        let mut seen = HashSet::new();
+        let mut next = first;
         let mut is_done = reader.is_empty() && (last.is_none() || self.has_expired(last).await?);
         while !is_done {
             let stored = reader.next().await?;
-            let (sequence, before) = (stored.sequence, numbering.arrival_before(stored.sequence));
+            let sequence = stored.sequence;
+            let before = numbering.arrival_before(stored.sequence);
             is_done = sequence >= end || last.map_or(stored.pending == 0, |last| sequence >= last);
             if sequence < next {
                 continue;
@@ -296,7 +308,8 @@ impl<'a> ChunkLoader<'a> {
         wanted: Option<&Arc<str>>,
         events: &mut VecDeque<ChunkEvent>,
     ) -> usize {
-        let (range, mut bytes) = (self.request.key.1 + 1..=self.chunk.until, 0);
+        let range = self.request.key.1 + 1..=self.chunk.until;
+        let mut bytes = 0;
         for (arrival, line) in record.lines(self.numbering.0 + sequence).filter(|(arrival, _)| range.contains(arrival))
         {
             let Some(event) = line.event(self.parser) else { continue };

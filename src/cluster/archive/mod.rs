@@ -63,7 +63,8 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
     let parser = Parser::lenient(context.shared.fingerprinter.clone());
     let bytes_max = context.catalog().bytes_max();
     let search_bytes = bytes_max / 16;
-    let (cache, searches) = (ChunkCache::new(bytes_max - search_bytes), SearchTable::new(search_bytes));
+    let cache = ChunkCache::new(bytes_max - search_bytes);
+    let searches = SearchTable::new(search_bytes);
     let mut archive = StreamArchive { context, parser, cache, searches, jobs, waiting: VecDeque::new() };
     loop {
         if archive.cache.evict_to_limit(false)
@@ -174,7 +175,9 @@ impl StreamArchive {
 
     /// Answers a job without reading from NATS. Otherwise returns it, with the chunk that it needs next.
     fn try_serve_from_cache(&mut self, (owner, read): PageJob) -> Option<(PageJob, ChunkRequest)> {
-        let (context, reader, cached) = (&self.context, read.reader, read.cached);
+        let context = &self.context;
+        let reader = read.reader;
+        let cached = read.cached;
         let catalog = context.catalog();
         self.cache.drop_stale(&catalog);
         let search = self.searches.get(&catalog, &read.request.filter);

@@ -82,7 +82,8 @@ impl FilterSearch {
         let numbering = context.catalog().numbering();
         let mut parser = Parser::lenient(context.shared.fingerprinter.clone());
         let mut reader = context.stream.read(first, String::new()).await?;
-        let (mut next, mut last_missing) = (first, 0);
+        let mut next = first;
+        let mut last_missing = 0;
         while next <= last {
             let stored = reader.next().await?;
             if stored.sequence > next {
@@ -109,7 +110,8 @@ impl FilterSearch {
             if let Some(event) = line.event(parser).filter(|event| self.filter.matches(event))
                 && let Some(session) = event.session()
             {
-                let (slot, time_ms) = (self.session_slot(session), event.time_ms());
+                let slot = self.session_slot(session);
+                let time_ms = event.time_ms();
                 let (earliest, latest) = self.times[slot];
                 self.times[slot] = (earliest.min(time_ms), latest.max(time_ms));
             }
@@ -135,7 +137,8 @@ impl SearchTable {
 
     /// Removes and returns a filter's search, or begins one at the end of the stream.
     pub(super) fn take(&mut self, catalog: &StreamCatalog, filter: &Arc<Filter>) -> FilterSearch {
-        let (numbering, version) = (catalog.numbering(), catalog.version());
+        let numbering = catalog.numbering();
+        let version = catalog.version();
         let discarded = numbering.sequence_of(catalog.expired_until());
         self.searches.retain(|search| search.version == version && search.until >= discarded);
         let known = self.searches.iter().position(|search| search.filter == *filter);

@@ -137,9 +137,12 @@ impl CatalogSession {
     pub(super) fn add(&mut self, event: &Event<'_>, arrival: u64, floor: u64, part_bytes: usize) -> bool {
         let is_first = std::mem::replace(&mut self.last, arrival) <= floor;
         if is_first {
-            (self.expired_rank, self.revived) = (self.last_expired_arrival(floor), arrival);
-            (self.attributes, self.is_disordered) = (AttributeSummary::default(), false);
-            (self.parts, self.last_part_bytes) = (vec![SessionPart::default()], 0);
+            self.expired_rank = self.last_expired_arrival(floor);
+            self.revived = arrival;
+            self.attributes = AttributeSummary::default();
+            self.is_disordered = false;
+            self.parts = vec![SessionPart::default()];
+            self.last_part_bytes = 0;
             self.recent = RecentFingerprints::default();
             self.drop_expired(floor);
             store_boundary_event(&mut self.ends[0], event.raw());
@@ -147,7 +150,8 @@ impl CatalogSession {
         // A cursor can get an older duplicate again.
         trim_oldest_entries(&mut self.duplicates, part_bytes / size_of::<u64>());
         trim_oldest_entries(&mut self.irregular, NOTED_EVENTS_MAX);
-        let (position, fingerprint) = (event.position(), event.fingerprint() as u64);
+        let position = event.position();
+        let fingerprint = event.fingerprint() as u64;
         let is_copy = self.recent.fingerprints.contains(&fingerprint);
         if is_copy && self.revived > floor {
             self.duplicates.push(arrival);
@@ -193,7 +197,8 @@ impl CatalogSession {
     }
 
     fn record_if_irregular(&mut self, position: Option<Position>, arrival: u64) {
-        let (highest_before, is_sequenced) = (self.highest, position.is_some());
+        let highest_before = self.highest;
+        let is_sequenced = position.is_some();
         let is_irregular = match position.filter(|_| position > highest_before) {
             Some(position) => preceding_position(position) != highest_before && self.irregular.len() < NOTED_JUMPS_MAX,
             None => self
@@ -222,7 +227,8 @@ impl CatalogSession {
     /// Frees what describes only expired events.
     fn drop_expired(&mut self, floor: u64) {
         self.parts.drain(..self.parts.len() - self.parts(floor).len());
-        (self.parts[0].after, self.parts[0].position) = (0, None);
+        self.parts[0].after = 0;
+        self.parts[0].position = None;
         self.duplicates.retain(|arrival| *arrival > floor);
         // The last event without a position may be followed by a late one, and both still matter.
         self.irregular.drain(..self.irregular.partition_point(|event| event.arrival <= floor).saturating_sub(2));

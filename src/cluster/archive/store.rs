@@ -89,7 +89,8 @@ impl<'a> StreamStore<'a> {
 
     /// Returns the parts of a session that may have events.
     fn parts(&self, name: &str) -> &'a [SessionPart] {
-        let (catalog, floor) = (self.catalog, self.catalog.expired_until());
+        let catalog = self.catalog;
+        let floor = self.catalog.expired_until();
         match catalog.session(name) {
             None if !catalog.may_have_dropped(name) => &[],
             Some(session) if session.last_arrival() <= floor => &[],
@@ -108,8 +109,8 @@ impl<'a> StreamStore<'a> {
 
     /// Makes sure that the catalog knows which of a session's events in `(after, until]` are duplicates.
     fn require_verified(&self, session: &CatalogSession, after: u64, until: u64) -> StoreResult<()> {
-        let (parts, after) =
-            (session.parts(after.max(self.catalog.expired_until())), after.max(self.catalog.expired_until()));
+        let parts = session.parts(after.max(self.catalog.expired_until()));
+        let after = after.max(self.catalog.expired_until());
         let mut begun = parts.iter().take_while(|part| part.after < until);
         match begun.position(|part| part.unverified.is_some_and(|(first, last)| first <= until && last > after)) {
             Some(index) => self.record_miss(MissReason::Chunk(part_request(session.name(), parts, index))),
@@ -384,7 +385,8 @@ impl EventStore for StreamStore<'_> {
     }
 
     fn may_omit_sessions(&self, selection: &EventSelection<'_>) -> bool {
-        let (catalog, grants) = (self.catalog, selection.filter.grants());
+        let catalog = self.catalog;
+        let grants = selection.filter.grants();
         // The result must not confirm a scoped token's guess at the names or attributes of other sessions.
         let is_hidden = |name: &str| grants.is_some_and(|grants| !grants.may_reveal_session(name, None));
         let filter = if grants.is_some() { &Filter::everything() } else { selection.filter };
@@ -451,8 +453,8 @@ impl EventStore for StreamStore<'_> {
         else {
             return Ok(None);
         };
-        let (last, [first, latest]) =
-            (later.partition_point(|part| part.after < until), session.boundary_events().clone());
+        let last = later.partition_point(|part| part.after < until);
+        let [first, latest] = session.boundary_events().clone();
         let is_trimmed = session.is_trimmed(self.catalog.expired_until());
         let needs_first = is_trimmed || first.is_empty();
         let needs_last = session.last_arrival() > until || latest.is_empty();

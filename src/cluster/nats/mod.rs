@@ -165,7 +165,8 @@ impl NatsStream {
     /// Fails if a running relay responds to requests for `id`. Otherwise this relay responds to them from now on. A
     /// crashed relay does not respond, so its replacement can reuse the id at once.
     async fn reserve_id(&self, cluster: &str, id: &str) -> Result<(), OpenFailure> {
-        let (client, subject) = (self.client.clone(), format!("aep.{cluster}.relay.{id}"));
+        let client = self.client.clone();
+        let subject = format!("aep.{cluster}.relay.{id}");
         if client.request(subject.clone(), Bytes::new()).await.is_ok() {
             return Err(OpenFailure::Permanent(format!(
                 "another running relay already has the id {id}; give each relay its own AEP_RELAY_ID, or unset \

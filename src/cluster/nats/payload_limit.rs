@@ -195,7 +195,8 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
     // The server sends the second INFO between its two PONGs.
     socket.write_all(format!("CONNECT {request}\r\nPING\r\nPING\r\n").as_bytes()).await?;
     socket.flush().await?;
-    let (mut bytes_max, mut pongs) = (greeting.max_payload, 0);
+    let mut bytes_max = greeting.max_payload;
+    let mut pongs = 0;
     while pongs < 2 {
         let line = read_line(&mut socket).await?;
         match line.split_whitespace().next() {

@@ -37,7 +37,8 @@ impl ClusterNode {
         if self.view.first == 0 {
             self.begin_refill(stored.sequence);
         }
-        (self.view.sequence, self.view.time_ms) = (stored.sequence, stored.time_ms);
+        self.view.sequence = stored.sequence;
+        self.view.time_ms = stored.time_ms;
         self.context.catalog().on_record(stored, is_repeat);
         self.commands.advance_stream_time(stored.time_ms);
         self.context.metrics.cluster_records.increment();
@@ -110,7 +111,8 @@ impl ClusterNode {
 
     /// Applies a note written by the relay `from`. Returns `None` if its attachment is invalid.
     fn apply_note(&mut self, from: u64, note: ClusterNote, attachment: &[u8], arrival: u64) -> Option<()> {
-        let (view, local) = (&mut self.view, self.context.instance);
+        let view = &mut self.view;
+        let local = self.context.instance;
         view.issuers.on_note(from, &note, (view.sequence, view.time_ms));
         match note {
             ClusterNote::Join { id, tag, lost_until_ms } => {

@@ -160,7 +160,8 @@ fn write_claim(
     let Some(room) = context.stream.event_bytes_max().checked_sub(json::quoted(session).len() + TAG_BYTES) else {
         return;
     };
-    let (topic, session) = (RecordTopic::for_session(session), session.to_owned());
+    let topic = RecordTopic::for_session(session);
+    let session = session.to_owned();
     match change {
         ClaimChange::Begin { details, restored } => {
             let note = ClusterNote::Claim { conn, session, client: details.client.clone(), restored };

@@ -13,7 +13,8 @@ impl ClusterNode {
     /// Sends the cores the timeline that maps cursors to the records from `view.first` on.
     pub(super) fn send_timeline(&mut self) {
         let view = &self.view;
-        let ((id, lost_until), unseen) = (view.origin, if view.first > 1 { view.first } else { 0 });
+        let (id, lost_until) = view.origin;
+        let unseen = if view.first > 1 { view.first } else { 0 };
         let entry = |sequence| first_arrival(sequence) - 1;
         // Until this relay's report of a loss has come back, the table lacks its revocations.
         let valid = view.issuers.valid_tags().filter(|_| self.lost_until_ms.is_none()).collect();

@@ -40,7 +40,8 @@ impl CoreDispatch {
         self.add_to_catalog([event], arrival);
         let shared = &self.context.shared;
         let owner = shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()));
-        let (items, tick) = (&mut self.items[usize::from(owner.0)], shared.take_ticks(1));
+        let items = &mut self.items[usize::from(owner.0)];
+        let tick = shared.take_ticks(1);
         if let Some(FeedItem::Events(last)) = items.last_mut()
             && last.arrival + last.batch.len() as u64 + 1 == arrival
             && (last.routed.is_none() && target.is_none())
@@ -80,11 +81,13 @@ impl CoreDispatch {
             return run.events().zip(arrival..).for_each(|(event, arrival)| self.queue_event(event, arrival, None));
         }
         self.add_to_catalog(run.events(), arrival);
-        let (shared, batch) = (&self.context.shared, Arc::unwrap_or_clone(run.batch));
+        let shared = &self.context.shared;
+        let batch = Arc::unwrap_or_clone(run.batch);
         // All events of a published batch have the same owner.
         let first = batch.event(0);
         let owner = shared.owners.owner_of(first.session().unwrap_or_else(|| first.agent()));
-        let (first_tick, acknowledge) = (shared.take_ticks(batch.len()), Some(BatchReceipt::Live));
+        let first_tick = shared.take_ticks(batch.len());
+        let acknowledge = Some(BatchReceipt::Live);
         let owned = OwnerBatch { batch, first_tick, arrival: arrival - 1, acknowledge, ..OwnerBatch::default() };
         self.push(owner, FeedItem::Events(Box::new(owned)));
     }

@@ -10,7 +10,8 @@ use crate::cluster::record::{ParsedRecord, RESTORED, RecordLine};
 impl ClusterNode {
     pub(super) fn index_record(&mut self, stored: &StoredRecord) {
         self.advance_catalog(stored.sequence);
-        (self.view.sequence, self.view.time_ms) = (stored.sequence, stored.time_ms);
+        self.view.sequence = stored.sequence;
+        self.view.time_ms = stored.time_ms;
         self.context.metrics.cluster_lag_records.set(stored.pending);
         if stored.payload.trim_ascii_end() == RESTORED {
             return self.view.issuers.revoke(u64::MAX);

@@ -141,14 +141,16 @@ impl ClusterNode {
         mut requests: UnboundedReceiver<(CoreId, ClusterRequest)>,
         refilling: std::sync::mpsc::Sender<()>,
     ) {
-        let ((records, mut feed), (pages, jobs)) = (mpsc::channel(READ_AHEAD), mpsc::unbounded_channel());
+        let (records, mut feed) = mpsc::channel(READ_AHEAD);
+        let (pages, jobs) = mpsc::unbounded_channel();
         tokio::spawn(feed::follow_stream(Arc::clone(&context), records));
         tokio::spawn(archive::track_expiry(Arc::clone(&context)));
         tokio::spawn(archive::serve_page_jobs(Arc::clone(&context), jobs));
         let mut node = Self::new(context, pages, refilling);
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut asked, mut read) = (Vec::new(), Vec::new());
+        let mut asked = Vec::new();
+        let mut read = Vec::new();
         node.join();
         while node.finish_step().is_continue() {
             if node.view.has_read_join && !node.view.has_joined {
@@ -234,7 +236,8 @@ impl ClusterNode {
     }
 
     fn send_heartbeat_with(&mut self, ClaimantUpdates { probe, connected, disconnected }: ClaimantUpdates) {
-        let (id, lag_ms) = (self.id.clone(), whole_ms(self.round_trip));
+        let id = self.id.clone();
+        let lag_ms = whole_ms(self.round_trip);
         let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe, connected, disconnected };
         self.writer.queue_note(RecordTopic::Members, &beat, None);
     }
@@ -286,7 +289,9 @@ impl ClusterNode {
     /// Queues a batch. A claim precedes its event, so a consumer that sees the event can send a command in reply.
     fn publish(&mut self, core: CoreId, owned: OwnerBatch, details: &HashMap<ConnId, ClaimDetails>) {
         let mut askers = questions::find_questions(&owned).into_iter().peekable();
-        let (batch, mut claims, mut start) = (Arc::new(owned.batch), owned.claims.iter().peekable(), 0);
+        let batch = Arc::new(owned.batch);
+        let mut claims = owned.claims.iter().peekable();
+        let mut start = 0;
         while start < batch.len() {
             let session = batch.event(start).session();
             while let Some(claim) = claims.next_if(|claim| claim.event as usize == start) {
@@ -363,7 +368,8 @@ impl ClusterNode {
             AfterWrite::Query(query) => self.queries.push_back(query),
             AfterWrite::Joined => self.view.has_read_join = true,
             AfterWrite::Beat(sent) => {
-                (self.idle_ticks, self.round_trip) = (Some(0), sent.elapsed());
+                self.idle_ticks = Some(0);
+                self.round_trip = sent.elapsed();
                 self.view.beats += 1;
                 for (instance, id) in self.view.members.count_missed_heartbeats() {
                     tracing::warn!(

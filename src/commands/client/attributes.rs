@@ -47,7 +47,8 @@ impl<'a> EventAttributes<'a> {
     /// Reads an event. An attribute of the wrong type counts as absent.
     pub(super) fn read(text: &'a str) -> Self {
         let mut attrs = Self::default();
-        let (mut epoch, mut seq) = (0, None);
+        let mut epoch = 0;
+        let mut seq = None;
         for member in value_at(text.trim_start(), 0).into_iter().flat_map(|event| event.members()) {
             let word = || attribute_text(member.value);
             let number = || parse_position_number(member.value);

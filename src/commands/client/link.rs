@@ -132,7 +132,8 @@ impl RelayLink {
 
     /// Sends a `POST` with the media type `kind` and returns the response body.
     pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
-        let (body, read_timeout) = (Some((kind, body)), DEFAULT_TIMEOUT * 6);
+        let body = Some((kind, body));
+        let read_timeout = DEFAULT_TIMEOUT * 6;
         self.read_body(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
     }
 

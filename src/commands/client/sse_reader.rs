@@ -41,7 +41,8 @@ impl<R: Read> SseReader<R> {
                 }
             };
             let message = self.begin..end + blank;
-            (self.begin, self.scanned) = (message.end, message.end);
+            self.begin = message.end;
+            self.scanned = message.end;
             return Some(&self.bytes[message]);
         }
     }

@@ -57,8 +57,10 @@ impl DeadLetterSource for PostgresDeadLetters {
 }
 
 fn page_query(filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<StoreQuery, Box<dyn Error>> {
-    let (tenant, after) = (filter.tenant.map(str::to_owned), after.to_owned());
-    let (limit, bytes_max) = (usize::try_from(limit)?, LIST_BYTES_MAX);
+    let tenant = filter.tenant.map(str::to_owned);
+    let after = after.to_owned();
+    let limit = usize::try_from(limit)?;
+    let bytes_max = LIST_BYTES_MAX;
     Ok(match filter.session.map(str::to_owned) {
         Some(session) => {
             StoreQuery::SessionLetters(SessionDeadLetterQuery { session, tenant, after, limit, bytes_max })

@@ -106,7 +106,8 @@ fn collect_session_ids(
     tenant: Option<&str>,
 ) -> Result<Vec<String>, Box<dyn Error>> {
     let text = |value: Value<'_>, name: &str| Some(value.member(name)?.string()?.into_owned());
-    let (mut ids, mut next) = (Vec::new(), Some(String::new()));
+    let mut ids = Vec::new();
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let page = source.read_page(DeadLetterFilter { tenant, session: Some(session) }, &after, PAGE_RECORDS_MAX)?;
         let page = parse_page(&page)?;
@@ -126,7 +127,8 @@ fn apply_to_each(
     out: &mut dyn Write,
     mut action: impl FnMut(&str) -> Result<(), Box<dyn Error>>,
 ) -> Result<(), Box<dyn Error>> {
-    let (mut count, mut failure) = (0, None);
+    let mut count = 0;
+    let mut failure = None;
     for id in ids {
         let Err(error) = action(id) else {
             count += 1;

@@ -31,7 +31,8 @@ impl DeadLetterClient {
 
     /// Sends a request for `target` below `/aep/api/dlq`, and returns the response body.
     fn send(&self, method: &str, target: &str) -> Result<Vec<u8>, Box<dyn Error>> {
-        let (url, target) = (self.http.url(), format!("/aep/api/dlq{target}"));
+        let url = self.http.url();
+        let target = format!("/aep/api/dlq{target}");
         let unreachable = |error| format!("cannot reach the relay at {url}: {error}");
         let sent = self.http.send(RelayRequest::new(method, &target), self.authorization.as_deref());
         let mut response = sent.map_err(|error| match error {

@@ -59,7 +59,9 @@ pub(super) fn print_list<const N: usize>(
 ) -> Result<(), Box<dyn Error>> {
     let which: String =
         selection.which.iter().map(|(name, value)| format!("&{name}={}", percent_encode(value))).collect();
-    let (mut table, mut left, mut after) = (list.table(), selection.limit.unwrap_or(u64::MAX), String::new());
+    let mut table = list.table();
+    let mut left = selection.limit.unwrap_or(u64::MAX);
+    let mut after = String::new();
     loop {
         let answer = link.get(&format!("/{}?limit={}{which}{after}", list.0, left.min(PAGE_MAX)))?;
         let page = value_at(&answer, 0)

@@ -91,7 +91,9 @@ fn render_screen(second: Value<'_>) -> String {
 /// Returns the table row of a limit that is more than half used.
 fn limit_row(row: Value<'_>) -> Option<[String; 4]> {
     let number = |name| row.member(name)?.text.parse::<f64>().ok();
-    let (used, max, what) = (number("used")?, number("max")?, format_cell(row, "what"));
+    let used = number("used")?;
+    let max = number("max")?;
+    let what = format_cell(row, "what");
     let percent = 100.0 * used / max;
     (percent > 50.0)
         .then(|| [what.clone(), format_amount(&what, used), format_amount(&what, max), format!("{percent:.0} %")])

@@ -103,7 +103,8 @@ fn forward_reply(
     (id, is_final, route): (CallId, bool, Option<RouteTag>),
     text: Vec<u8>,
 ) -> bool {
-    let (shared, user) = (context.shared(), account.user);
+    let shared = context.shared();
+    let user = account.user;
     let is_for = |phone| route.is_none_or(|route| route == shared.route_tag(user, phone));
     let Some(phone) = account.calls.match_reply_at(context.now(), desktop, id, is_final, is_for) else { return false };
     // Replies are not buffered for a disconnected phone.

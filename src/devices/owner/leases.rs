@@ -98,7 +98,8 @@ pub fn forward_update(
 ) {
     let phones = account.leases.subscribed_phones(desktop, &head.session, &head.authorization, context.now());
     let routes: Vec<_> = phones.filter_map(|phone| account.route(phone)).map(|route| route.at).collect();
-    let (all_bytes, own_bytes) = (&context.shared().waiting_bytes, account.leases.queued_update_bytes());
+    let all_bytes = &context.shared().waiting_bytes;
+    let own_bytes = account.leases.queued_update_bytes();
     let free = context.limits().waiting_bytes_max.saturating_sub(all_bytes.get());
     // An account may always have one update queued if it fits. Further ones must stay within its share.
     let is_fair = own_bytes.get() == 0 || is_within_fair_share(own_bytes.get(), free.saturating_sub(text.len()));

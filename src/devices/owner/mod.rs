@@ -93,14 +93,16 @@ impl AccountOwner {
         if self.is_draining {
             return context.send_command(at, SocketCommand::Refused(RegistrationError::Draining));
         }
-        let (user, device) = (registration.bearer.user, registration.route_id());
+        let user = registration.bearer.user;
+        let device = registration.route_id();
         match registration::validate(&registration, answer) {
             Err(fault) => context.send_command(at, SocketCommand::Refused(fault)),
             Ok(false) => context.send_command(at, SocketCommand::Close(DeviceClose::Revoked)),
             Ok(true) => {
                 if device != registration.device {
                     // A listener is tracked like a phone: it is never called, and its presence is not announced.
-                    (registration.device, registration.kind) = (device, DeviceKind::Phone);
+                    registration.device = device;
+                    registration.kind = DeviceKind::Phone;
                 }
                 if let Some(next_at) = registration::admit(context, self.account_or_insert(user), registration) {
                     self.timers.insert((next_at, Timer::Admit(user, device)));

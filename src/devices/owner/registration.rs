@@ -59,7 +59,8 @@ pub fn admit(
     account: &mut Account,
     registration: Box<Registration>,
 ) -> Option<Deadline> {
-    let (now, device) = (context.now(), registration.device);
+    let now = context.now();
+    let device = registration.device;
     let known = account.devices.entry(device).or_insert_with(|| KnownDevice {
         kind: registration.kind,
         generation: 0,
@@ -95,7 +96,8 @@ fn is_resumable(known: &KnownDevice, registration: &Registration, context: &Owne
 }
 
 fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration: &Registration) {
-    let (device, at) = (registration.device, registration.at);
+    let device = registration.device;
+    let at = registration.at;
     if let Some(old) = account.route(device).map(|route| route.at) {
         context.send_command(old, SocketCommand::Close(DeviceClose::Replaced));
         presence::clean_up_connection(context, account, device);
@@ -126,11 +128,13 @@ fn start_session(context: &OwnerContext<'_>, known: &mut KnownDevice, registrati
     let resumed = known.resume.as_mut().filter(|_| registration.resume_token.is_some());
     let (session, token) = match resumed {
         Some(session) => {
-            (session.credential, session.until) = (registration.bearer.credential, until);
+            session.credential = registration.bearer.credential;
+            session.until = until;
             (session.id, None)
         }
         None => {
-            let (id, token) = (context.shared().secrets.uuid(), context.shared().secrets.token());
+            let id = context.shared().secrets.uuid();
+            let token = context.shared().secrets.token();
             let hash = SecretHash::from_secret(token.as_bytes());
             known.resume = Some(ResumeSession { id, token: hash, credential: registration.bearer.credential, until });
             (id, Some(token))

@@ -67,7 +67,9 @@ impl UnsavedChanges {
         kept_max: usize,
     ) -> ChangeTicket {
         self.next += 1;
-        let (number, field, hides) = (self.next, changed_field_index(&note), note == DeviceStateChange::Visible(false));
+        let number = self.next;
+        let field = changed_field_index(&note);
+        let hides = note == DeviceStateChange::Visible(false);
         if self.kept.len() < kept_max || self.kept.contains_key(&(device, field)) {
             self.kept.insert(
                 (device, field),
@@ -104,7 +106,8 @@ impl UnsavedChanges {
         self.is_failing = true;
         let kept = self.kept.get_mut(&(ticket.device, ticket.field));
         let Some(kept) = kept.filter(|kept| kept.number == ticket.number) else { return false };
-        (kept.needs_retry, kept.is_broadcast) = (true, true);
+        kept.needs_retry = true;
+        kept.is_broadcast = true;
         !std::mem::replace(&mut self.will_retry, true)
     }
 
@@ -145,7 +148,8 @@ mod tests {
         let begin = |notes: &mut UnsavedChanges, visible| {
             notes.begin_save(device, DeviceStateChange::Visible(visible), None, 1)
         };
-        let (first, second) = (begin(&mut notes, true), begin(&mut notes, false));
+        let first = begin(&mut notes, true);
+        let second = begin(&mut notes, false);
         assert!(!notes.record_failed_save(&first), "a newer change is still in flight");
         assert!(notes.record_failed_save(&second) && notes.is_outdated(&first) && !notes.is_outdated(&second));
         let (again, note) = notes.retry(9).pop().unwrap();

@@ -79,7 +79,8 @@ impl World {
                 let id = DeviceId(Uuid::from_u128((account * DEVICES + number + 1) as u128));
                 let kind = if number < DESKTOPS { DeviceKind::Desktop } else { DeviceKind::Phone };
                 accounts.add_device(user, id, kind);
-                let (links, resume_token) = (Vec::new(), None);
+                let links = Vec::new();
+                let resume_token = None;
                 let (calls, frame_counts) = Default::default();
                 peers.push(Peer { id, account, kind, links, resume_token, calls, generation: 0, frame_counts });
             }
@@ -186,7 +187,8 @@ impl World {
     /// Sends a random frame on a device's newest connection.
     fn send_random_frame(&mut self, peer: usize) {
         self.serial += 1;
-        let (random, serial) = (&mut self.random, self.serial);
+        let random = &mut self.random;
+        let serial = self.serial;
         let device = &mut self.peers[peer];
         let account = device.account;
         let Some(link) = device.links.last_mut().filter(|link| link.is_registered) else { return };

@@ -48,7 +48,8 @@ fn repeated_failed_saves_are_retried_once_a_second() {
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     scenario.accounts.inject_fault(Some(AccountQueryError::Query));
     (0..20).for_each(|number| scenario.send(phone, &project_directory_event(&number.to_string())));
-    let (before, now) = (scenario.db_messages, scenario.now());
+    let before = scenario.db_messages;
+    let now = scenario.now();
     while scenario.now() < now + 10_000 {
         scenario.step();
     }

@@ -301,7 +301,8 @@ fn only_the_newest_throttled_registration_is_admitted() {
     let mut scenario = DeviceScenario::with_limits(|limits| limits.register_interval = Duration::from_secs(10));
     scenario.advance_to(10_000);
     let (first, _) = scenario.connect(PHONE, None);
-    let (second, third) = (scenario.open_phone(), scenario.open_phone());
+    let second = scenario.open_phone();
+    let third = scenario.open_phone();
     scenario.send(second, &register_frame(PHONE));
     scenario.send(third, &register_frame(PHONE));
     assert_eq!([first, second, third].map(|at| scenario.is_closing(at)), [false, true, false]);
@@ -316,7 +317,8 @@ fn a_throttled_registration_does_not_replace_a_later_one() {
     let mut scenario = DeviceScenario::with_limits(|limits| limits.register_interval = Duration::from_secs(10));
     scenario.advance_to(10_000);
     scenario.connect(PHONE, None);
-    let (second, third) = (scenario.open_phone(), scenario.open_phone());
+    let second = scenario.open_phone();
+    let third = scenario.open_phone();
     scenario.send(second, &register_frame(PHONE));
     // The third registration's lookup finishes just as the second's timer is due, and is handled first.
     scenario.machine.socket(third).unwrap().inbox.push_back(register_frame(PHONE).to_string().into_bytes());

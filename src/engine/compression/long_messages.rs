@@ -63,7 +63,8 @@ impl LongFrame {
         let end = content.len().min(done + PIECE_BYTES_MAX);
         let deflated = pieces.deflate(&content[done..end]);
         if self.bytes.len() + deflated.len() >= content.len() {
-            (self.stage, self.bytes) = (FrameStage::Incompressible, Vec::new());
+            self.stage = FrameStage::Incompressible;
+            self.bytes = Vec::new();
             return end - done;
         }
         self.bytes.extend_from_slice(deflated);
@@ -122,7 +123,9 @@ impl LongFrames {
         if excess > 0 {
             return None;
         }
-        let (ticket, stage, bytes) = (FrameTicket::default(), FrameStage::Compressing(0), Vec::with_capacity(len));
+        let ticket = FrameTicket::default();
+        let stage = FrameStage::Compressing(0);
+        let bytes = Vec::with_capacity(len);
         self.frames.push(LongFrame { ticket: ticket.clone(), place, is_live: false, stage, bytes });
         Some(ticket)
     }

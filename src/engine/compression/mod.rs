@@ -79,7 +79,8 @@ enum BodyStage {
 impl CompressionState {
     /// Creates the state of a connection. For gzip, `checksum` covers the content that was sent with the headers.
     pub(super) fn new(coding: Coding, checksum: GzipChecksum) -> Box<Self> {
-        let (stage, unsent) = (BodyStage::Open, Box::default());
+        let stage = BodyStage::Open;
+        let unsent = Box::default();
         Box::new(Self {
             coding,
             stage,
@@ -172,7 +173,8 @@ impl Compressors {
 
     /// Renews the limits on the work of one flush.
     pub(super) const fn begin_flush(&mut self) {
-        (self.live_work, self.replay_work) = (0, 0);
+        self.live_work = 0;
+        self.replay_work = 0;
     }
 
     /// Returns whether this flush may compress more of a replay.

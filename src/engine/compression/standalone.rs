@@ -55,7 +55,8 @@ impl StandalonePieces {
         input: PieceInput<'_>,
         out: &mut Vec<u8>,
     ) -> PieceSummary {
-        let (compressor, start) = (self.compressor.get_or_insert_with(new_compressor), out.len());
+        let compressor = self.compressor.get_or_insert_with(new_compressor);
+        let start = out.len();
         compressor.reset();
         let summary = encoder.encode(input, Some(compressor), 0, out);
         let PieceInput { coding, bytes, message_left } = input;

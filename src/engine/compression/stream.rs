@@ -182,7 +182,8 @@ impl DeflateLog {
     ) {
         if is_reset {
             self.compressor.reset();
-            (self.reset_at, self.waiting_bytes) = (start, 0);
+            self.reset_at = start;
+            self.waiting_bytes = 0;
         }
         let mut encoded = Vec::new();
         let summary = encoder.encode(input, Some(&mut self.compressor), self.crc, &mut encoded);

@@ -47,7 +47,8 @@ struct TestCore {
 impl TestCore {
     fn new(coding: Coding, compressors_max: usize) -> Self {
         let settings = CoreSettings { compressors_max, ..CoreSettings::default() };
-        let (compressors, blocks) = (Compressors::new(&settings), Blocks::default());
+        let compressors = Compressors::new(&settings);
+        let blocks = Blocks::default();
         Self { coding, compressors, blocks, groups: Default::default(), consumers: Vec::new(), events: 0 }
     }
 
@@ -73,7 +74,8 @@ impl TestCore {
     }
 
     fn add_consumer(&mut self, group: usize) {
-        let (mut wire, mut checksum) = (Vec::new(), GzipChecksum::default());
+        let mut wire = Vec::new();
+        let mut checksum = GzipChecksum::default();
         if let Coding::Gzip { output, .. } = self.coding {
             checksum = GzipChecksum::begin(output, b": open\n\n", &mut wire);
             assert!(ends_with_sync_flush(self.coding, &wire), "an inflater may hold back the first message");
@@ -114,7 +116,8 @@ impl TestCore {
 
     /// Makes one write. Returns its length and the work spent on a shared stream.
     fn write(&mut self, index: usize) -> (usize, usize) {
-        let (TestConsumer { state, queue, wire, .. }, mut out) = (&mut self.consumers[index], Vec::new());
+        let TestConsumer { state, queue, wire, .. } = &mut self.consumers[index];
+        let mut out = Vec::new();
         let job = EncodeJob { state, queue, heartbeat: HEARTBEAT.as_bytes(), now: Now(0) };
         let work = self.compressors.encode(job, &mut self.blocks, &mut out);
         assert!(out.len() <= crate::engine::socket::tls::PLAINTEXT_BYTES_MAX);
@@ -127,12 +130,14 @@ impl TestCore {
 
     /// Empties all queues. Returns the bytes written to each consumer, and the work spent on shared streams.
     fn flush(&mut self) -> (Vec<usize>, usize) {
-        let (mut lens, mut total_work) = (vec![0; self.consumers.len()], 0);
+        let mut lens = vec![0; self.consumers.len()];
+        let mut total_work = 0;
         while self.consumers.iter().any(|consumer| !consumer.queue.is_empty()) {
             self.compressors.begin_flush();
             for (index, total) in lens.iter_mut().enumerate() {
                 let (len, work) = self.write(index);
-                (*total, total_work) = (*total + len, total_work + work);
+                *total += len;
+                total_work += work;
             }
         }
         self.blocks.end_iteration();
@@ -218,7 +223,8 @@ fn decode_messages(coding: Coding, mut bytes: &[u8], is_compressed: bool) -> Vec
 }
 
 fn decode_websocket_messages(mut bytes: &[u8], takeover: bool) -> Vec<String> {
-    let (mut inflater, mut messages) = (Decompress::new(false), Vec::new());
+    let mut inflater = Decompress::new(false);
+    let mut messages = Vec::new();
     while !bytes.is_empty() {
         let (frame, rest) = bytes.split_at(frame_len(bytes).unwrap());
         bytes = rest;
@@ -283,7 +289,8 @@ proptest! {
         compressors in 0..3_usize,
         steps in prop::collection::vec(arbitrary_step(), 1..120),
     ) {
-        let (mut core, mut has_lone_heartbeats) = (TestCore::new(coding, compressors), false);
+        let mut core = TestCore::new(coding, compressors);
+        let mut has_lone_heartbeats = false;
         core.add_consumer(0);
         core.add_consumer(0);
         for step in steps {

@@ -87,7 +87,8 @@ impl EventStream {
             // After a pause of the process, all streams send their heartbeats together, so they must be staggered
             // again.
             let is_on_time = !Now(self.deadline().0).after(STANDSTILL_MIN).is_due(now);
-            (self.sent_at, self.heartbeat_at) = (now, is_on_time.then_some(now));
+            self.sent_at = now;
+            self.heartbeat_at = is_on_time.then_some(now);
         }
     }
 
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn idle_stream_gets_a_heartbeat_and_a_delivery_postpones_it() {
-        let (mut sse, mut out) = (test_stream(StreamFraming::Chunked, 0), Vec::new());
+        let mut sse = test_stream(StreamFraming::Chunked, 0);
+        let mut out = Vec::new();
         sse.on_pushed(Now(104_000));
         sse.on_deadline(Now(110_000), true, &mut out);
         assert!(out.is_empty());
@@ -180,7 +182,8 @@ mod tests {
 
     #[test]
     fn changed_interval_counts_from_the_last_message() {
-        let (mut sse, mut out) = (test_stream(StreamFraming::UntilClose, 0), Vec::new());
+        let mut sse = test_stream(StreamFraming::UntilClose, 0);
+        let mut out = Vec::new();
         sse.on_pushed(Now(104_000));
         sse.set_heartbeat_interval(Duration::from_secs(2));
         assert_eq!(sse.deadline(), Deadline(106_000));
@@ -192,7 +195,8 @@ mod tests {
 
     #[test]
     fn no_heartbeat_is_added_to_a_non_empty_queue() {
-        let (mut sse, mut out) = (test_stream(StreamFraming::UntilClose, 0), Vec::new());
+        let mut sse = test_stream(StreamFraming::UntilClose, 0);
+        let mut out = Vec::new();
         sse.on_deadline(Now(120_000), false, &mut out);
         assert!(out.is_empty());
         assert_eq!(sse.deadline(), Deadline(130_000));
@@ -200,13 +204,15 @@ mod tests {
 
     #[test]
     fn half_closed_client_is_probed_once() {
-        let (mut sse, mut out) = (test_stream(StreamFraming::UntilClose, 0), Vec::new());
+        let mut sse = test_stream(StreamFraming::UntilClose, 0);
+        let mut out = Vec::new();
         sse.on_client_eof(Now(101_000), true, &mut out);
         assert_eq!(out, b": ping\n\n");
         assert_eq!(sse.deadline(), Deadline(111_000));
         sse.on_client_eof(Now(102_000), true, &mut out);
         assert_eq!(out, b": ping\n\n");
-        let (mut sse, mut out) = (test_stream(StreamFraming::UntilClose, 0), Vec::new());
+        let mut sse = test_stream(StreamFraming::UntilClose, 0);
+        let mut out = Vec::new();
         sse.on_client_eof(Now(101_000), false, &mut out);
         assert!(out.is_empty(), "no ping is needed while output is queued");
     }

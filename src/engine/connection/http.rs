@@ -375,7 +375,8 @@ impl Http {
         match decoded {
             Ok(progress) if !progress.done => (progress.consumed, HttpStep::Need),
             Ok(progress) => {
-                let (tag, content) = (body.tag, std::mem::take(&mut body.bytes));
+                let tag = body.tag;
+                let content = std::mem::take(&mut body.bytes);
                 self.await_response();
                 (progress.consumed, HttpStep::Body { tag, body: content })
             }
@@ -468,7 +469,8 @@ mod tests {
 
     /// Feeds the input in two parts, split at `cut`. Reads each POST body and responds to every request.
     fn feed_split_input(input: &[u8], cut: usize) -> Vec<String> {
-        let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
+        let mut http = Http::default();
+        let limits = HeadLimits::from(&Limits::default());
         let mut log = Vec::new();
         let mut kept: Vec<u8> = Vec::new();
         for piece in [&input[..cut], &input[cut..]] {
@@ -578,7 +580,8 @@ mod tests {
 
     #[test]
     fn each_request_is_answered_once() {
-        let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
+        let mut http = Http::default();
+        let limits = HeadLimits::from(&Limits::default());
         assert!(http.complete_request(false).is_none());
         http.decode_next(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", &limits);
         assert!(!http.accepts_input());
@@ -588,7 +591,8 @@ mod tests {
 
     #[test]
     fn only_content_bytes_extend_the_body_timeout() {
-        let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
+        let mut http = Http::default();
+        let limits = HeadLimits::from(&Limits::default());
         http.decode_next(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", &limits);
         assert!(http.upload_timer_mut().is_none());
         http.read_body(0, Vec::new(), 90_000, Now(500), TIME).unwrap();
@@ -605,7 +609,8 @@ mod tests {
 
     #[test]
     fn response_metadata_is_kept_until_the_response() {
-        let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
+        let mut http = Http::default();
+        let limits = HeadLimits::from(&Limits::default());
         http.decode_next(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n", &limits);
         assert!(!http.has_response_metadata() && !http.is_dispatched());
         http.set_response_metadata(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events }, None);

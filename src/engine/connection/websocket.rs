@@ -109,7 +109,8 @@ pub(in crate::engine) enum LivenessResult {
 impl WebSocket {
     pub(in crate::engine) fn new(upgrade: WebSocketUpgrade, now: Now) -> Self {
         let WebSocketUpgrade { group, rules, .. } = upgrade;
-        let (bytes_max, first_bytes_max) = (rules.message_bytes_max, rules.first_message_bytes_max);
+        let bytes_max = rules.message_bytes_max;
+        let first_bytes_max = rules.first_message_bytes_max;
         Self {
             group,
             decoder: MessageDecoder::new(bytes_max, first_bytes_max, rules.fragments_max as usize),
@@ -302,7 +303,9 @@ impl WebSocket {
     pub(in crate::engine) fn send_probe_ping(&mut self, now: Now, out: &mut Vec<u8>) {
         if !self.is_probed {
             encode_ping(out, b"");
-            (self.is_probed, self.pinged_at, self.is_staggered) = (true, now, false);
+            self.is_probed = true;
+            self.pinged_at = now;
+            self.is_staggered = false;
         }
     }
 
@@ -332,7 +335,8 @@ impl WebSocket {
         out: &mut Vec<u8>,
     ) -> LivenessResult {
         if !read {
-            (self.active_at, self.is_probed) = (now, false);
+            self.active_at = now;
+            self.is_probed = false;
         }
         let active_at = self.active_at.max(awake_since);
         let is_ping_due = self.next_ping_at().is_due(now);
@@ -402,7 +406,8 @@ mod tests {
     }
 
     fn websocket_with_limit(message_bytes_max: usize) -> WebSocket {
-        let (ping_after, silence_max) = (Duration::from_secs(30), Duration::from_secs(90));
+        let ping_after = Duration::from_secs(30);
+        let silence_max = Duration::from_secs(90);
         websocket_with_liveness(message_bytes_max, Liveness::Silence { ping_after, silence_max })
     }
 
@@ -427,9 +432,11 @@ mod tests {
 
     /// Feeds the input in two parts, split at `cut`. Returns the decoded steps and the replies.
     fn feed_split_input(ws: &mut WebSocket, input: &[u8], cut: usize) -> (Vec<String>, Vec<u8>) {
-        let (mut log, mut out) = (Vec::new(), Vec::new());
+        let mut log = Vec::new();
+        let mut out = Vec::new();
         for piece in [&input[..cut], &input[cut..]] {
-            let (mut piece, mut at) = (piece.to_vec(), 0);
+            let mut piece = piece.to_vec();
+            let mut at = 0;
             loop {
                 let (used, step) = ws.decode_next(&mut piece[at..], &mut out);
                 at += used;
@@ -482,7 +489,9 @@ mod tests {
     fn message_timeout_starts_at_the_first_byte_and_content_extends_it() {
         let mut ws = websocket_with_limit(1 << 20);
         let mut at = |bytes: &[u8], second: u64| {
-            let (mut bytes, mut used, mut out) = (bytes.to_vec(), 0, Vec::new());
+            let mut bytes = bytes.to_vec();
+            let mut used = 0;
+            let mut out = Vec::new();
             while used < bytes.len() {
                 used += ws.decode_next(&mut bytes[used..], &mut out).0;
             }
@@ -598,7 +607,8 @@ mod tests {
 
     #[test]
     fn idle_peer_is_pinged_and_then_times_out() {
-        let (mut ws, mut out) = (test_websocket(), Vec::new());
+        let mut ws = test_websocket();
+        let mut out = Vec::new();
         let mut at = |ws: &mut WebSocket, second: u64| ws.on_deadline(Now(second * 1000), Now(0), true, &mut out);
         assert_eq!(at(&mut ws, 10), LivenessResult::Until(Deadline(30_000)));
         assert_eq!(at(&mut ws, 30), LivenessResult::Ping(Deadline(60_000)));
@@ -611,7 +621,8 @@ mod tests {
 
     #[test]
     fn idle_time_restarts_after_a_stall_of_the_core() {
-        let (mut ws, mut out) = (test_websocket(), Vec::new());
+        let mut ws = test_websocket();
+        let mut out = Vec::new();
         let awake_since = Now(200_000);
         let mut at = |second: u64| ws.on_deadline(Now(second * 1000), awake_since, true, &mut out);
         assert_eq!(at(200), LivenessResult::Ping(Deadline(230_000)));
@@ -622,7 +633,8 @@ mod tests {
 
     /// Returns a WebSocket that opens at −10 s, is pinged every 30 s, and has an idle timeout of 180 s.
     fn websocket_with_periodic_pings() -> WebSocket {
-        let (every, silence_max) = (Duration::from_secs(30), Duration::from_secs(180));
+        let every = Duration::from_secs(30);
+        let silence_max = Duration::from_secs(180);
         websocket_with_liveness(100, Liveness::Ticks { every, silence_max })
     }
 
@@ -633,11 +645,13 @@ mod tests {
 
     #[test]
     fn dead_peer_is_pinged_on_each_tick_and_closed_at_first_tick_after_idle_timeout() {
-        let (mut ws, mut out) = (websocket_with_periodic_pings(), Vec::new());
+        let mut ws = websocket_with_periodic_pings();
+        let mut out = Vec::new();
         assert_eq!(ws.next_liveness_check(Now(0)), Deadline(time_at_second(20).0));
         ws.on_activity(time_at_second(0));
         for tick in [20, 50, 80, 110, 140, 170] {
-            let (before, next) = (time_at_second(tick - 1), Deadline(time_at_second(tick + 30).0));
+            let before = time_at_second(tick - 1);
+            let next = Deadline(time_at_second(tick + 30).0);
             assert_eq!(
                 ws.on_deadline(before, Now(0), true, &mut out),
                 LivenessResult::Until(Deadline(time_at_second(tick).0))
@@ -657,7 +671,8 @@ mod tests {
     #[test]
     fn peer_idle_for_exactly_the_timeout_survives_a_tick() {
         for (heard, passes) in [(20_000, true), (19_999, false)] {
-            let (mut ws, mut out) = (websocket_with_periodic_pings(), Vec::new());
+            let mut ws = websocket_with_periodic_pings();
+            let mut out = Vec::new();
             ws.on_activity(Now(heard));
             let status = ws.on_deadline(Now(200_000), Now(0), true, &mut out);
             assert_eq!(status == LivenessResult::TooLong, !passes, "{status:?}");
@@ -666,7 +681,8 @@ mod tests {
 
     #[test]
     fn stalled_core_skips_missed_ticks() {
-        let (mut ws, mut out) = (websocket_with_periodic_pings(), Vec::new());
+        let mut ws = websocket_with_periodic_pings();
+        let mut out = Vec::new();
         let now = Now(1_000_000);
         assert_eq!(ws.on_deadline(now, now, true, &mut out), LivenessResult::Ping(Deadline(1_020_000)));
         assert_eq!(out, b"\x89\x00");
@@ -675,9 +691,11 @@ mod tests {
     #[test]
     fn peers_that_were_active_together_are_pinged_at_different_times() {
         for (new, has_ticks) in [(test_websocket as fn() -> WebSocket, false), (websocket_with_periodic_pings, true)] {
-            let (mut first, mut after_speaking) = (Vec::new(), Vec::new());
+            let mut first = Vec::new();
+            let mut after_speaking = Vec::new();
             for slot in 0..150 {
-                let (mut ws, mut out) = (new(), Vec::new());
+                let mut ws = new();
+                let mut out = Vec::new();
                 ws.set_ping_jitter(Jitter::for_slot(slot));
                 let due = ws.next_liveness_check(Now(0)).0;
                 assert!((15_000..=30_000).contains(&due));
@@ -700,7 +718,8 @@ mod tests {
 
     #[test]
     fn paused_connection_does_not_count_as_idle() {
-        let (mut ws, mut out) = (test_websocket(), Vec::new());
+        let mut ws = test_websocket();
+        let mut out = Vec::new();
         assert_eq!(ws.on_deadline(Now(95_000), Now(0), false, &mut out), LivenessResult::Until(Deadline(125_000)));
     }
 }

@@ -37,7 +37,8 @@ use crate::limits::{CATCH_UP_TIME, Limits, READING_TIME};
 impl Connections {
     /// Computes the backpressure from this core's consumers, and publishes it for each group.
     pub(in crate::engine) fn update_backpressure(&mut self, resources: &CoreResources) {
-        let (now, limits) = (resources.clock.now(), &resources.limits);
+        let now = resources.clock.now();
+        let limits = &resources.limits;
         let mut by_group = [CoreBackpressure { admits: Admits::Everything, slow: false }; GROUPS];
         self.lists.retain_with_large_queue(&mut self.all, |conn| {
             let is_heavy = conn.queue.bytes() > limits.large_queue_bytes() && conn.accepts_pushes();
@@ -76,7 +77,8 @@ impl Connections {
 
 /// Returns which publishers may continue, given the group's consumers and fan-out queues.
 pub(super) fn group_admission<M: Mail>(resources: &CoreResources, mailbox: &Mailbox<M>, group: Group) -> Admits {
-    let (limits, pace) = (&resources.limits, resources.process.group_backpressure(group));
+    let limits = &resources.limits;
+    let pace = resources.process.group_backpressure(group);
     let mail = || mailbox.depths().fanout.strictest_admission(group);
     let admits =
         admission_or_register_wakeup(mailbox, group, || pace.admission(limits, resources.clock.now()).min(mail()));

@@ -44,7 +44,8 @@ impl ConnectionMut<'_> {
     /// acknowledgement or reset causes another EOF event. A closed socket cannot be measured, so its output would go on
     /// counting towards the socket budget although an aborted download has freed it.
     pub(in crate::engine) fn close_after_delivery(&mut self, ending: Ending) {
-        let (conn, resources) = (&mut *self.conn, &mut *self.resources);
+        let conn = &mut *self.conn;
+        let resources = &mut *self.resources;
         let may_linger = matches!(conn.protocol, ProtocolState::Http(_)) && !resources.draining;
         if may_linger && resources.socket_budget.measure(&conn.socket, &mut conn.socket_use, resources.clock.now()) {
             self.close_gracefully(ending);

@@ -55,8 +55,10 @@ mod tests {
 
     #[test]
     fn latency_counts_from_the_iteration_that_queued_the_consumer() {
-        let (metrics, ms) = (Metrics::new(1), Duration::from_millis);
-        let (times, mut waits) = (&metrics.core(0).delivery_seconds, FlushLatency::default());
+        let metrics = Metrics::new(1);
+        let ms = Duration::from_millis;
+        let times = &metrics.core(0).delivery_seconds;
+        let mut waits = FlushLatency::default();
         // 300 join at 0 ms and 50 more at 10 ms. 200 are written by 9 ms, and the others by 19 ms.
         waits.begin_flush(ms(0), 300);
         waits.end_flush(200);

@@ -55,7 +55,8 @@ impl ConnectionMut<'_> {
     /// Reads the socket once, and keeps the growth of its receive buffer within the budget for that.
     #[inline]
     pub(in crate::engine) fn read_socket(&mut self, into: &mut [u8]) -> io::Result<Received> {
-        let (conn, budget) = (&mut *self.conn, &self.resources.process.receive_buffers);
+        let conn = &mut *self.conn;
+        let budget = &self.resources.process.receive_buffers;
         conn.receive_buffer.before_read(&conn.socket, budget);
         let received = conn.socket.read(into)?;
         if let Received::Bytes(bytes) = received {
@@ -67,8 +68,10 @@ impl ConnectionMut<'_> {
     /// Returns how many bytes the connection may read now, or 0 if it must wait.
     pub(in crate::engine) fn read_capacity(&mut self) -> usize {
         let Some(received) = self.conn.received_bytes() else { return CONNECTION_BYTES_MAX };
-        let (global_id, now) = (self.resources.global_id(self.id), self.resources.clock.now());
-        let (process, borrows) = (&self.resources.process, self.conn.flags.borrows);
+        let global_id = self.resources.global_id(self.id);
+        let now = self.resources.clock.now();
+        let process = &self.resources.process;
+        let borrows = self.conn.flags.borrows;
         let mut grant = process.grant_receive(received, borrows, global_id, now);
         if grant == ReceiveGrant::Nothing {
             process.wait_for_receive_budget(self.resources.core);
@@ -135,7 +138,8 @@ impl ConnectionMut<'_> {
 
     /// Checks the timeouts of the current upload, if there is one.
     pub(in crate::engine) fn check_upload(&mut self) -> Option<UploadStatus> {
-        let (now, process) = (self.resources.clock.now(), &self.resources.process);
+        let now = self.resources.clock.now();
+        let process = &self.resources.process;
         let upload = self.conn.protocol.upload_timer_mut()?;
         let must_give_back = upload.is_over_budget() && process.must_release_memory(self.resources.global_id(self.id));
         let status = upload.check(now, process.has_receive_capacity(), must_give_back);

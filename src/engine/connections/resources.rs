@@ -81,8 +81,8 @@ impl CoreResources {
 
     /// Counts a response, and returns its CORS headers.
     pub(super) fn record_response<'a>(&self, terms: Option<&'a ResponseMetadata>, status: u16) -> &'a [Field] {
-        let (endpoint, status) =
-            (terms.map_or(Endpoint::Other, |terms| terms.endpoint), StatusClass::from_status(status));
+        let endpoint = terms.map_or(Endpoint::Other, |terms| terms.endpoint);
+        let status = StatusClass::from_status(status);
         match terms.and_then(|terms| terms.route) {
             Some(route) => self.feature_metrics.route_requests.increment((route, status)),
             None => self.metrics.requests.increment(RequestLabels { endpoint, status }),

@@ -36,7 +36,8 @@ const COMPRESSED_BODY_BYTES_MIN: usize = 1 << 10;
 impl ConnectionMut<'_> {
     /// Responds to the pending request. `ending` is the recorded reason if the response closes the connection.
     pub(in crate::engine) fn respond(&mut self, response: &Response, ending: Ending) {
-        let (draining, date) = (self.resources.draining, self.resources.clock.http_date());
+        let draining = self.resources.draining;
+        let date = self.resources.clock.http_date();
         // A proxy may abandon a refused upload and reuse the connection. The next client's request would then be
         // discarded as the rest of the body.
         let leaves_body = response.status >= 400
@@ -86,7 +87,8 @@ impl ConnectionMut<'_> {
     /// Responds with 101 and switches to WebSocket. A request with a body gets 400, because the body would be read as
     /// frames.
     pub(in crate::engine) fn upgrade(&mut self, upgrade: WebSocketUpgrade) {
-        let (now, date) = (self.resources.clock.now(), self.resources.clock.http_date());
+        let now = self.resources.clock.now();
+        let date = self.resources.clock.http_date();
         if matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_body()) {
             let refusal = Response { status: 400, fields: Vec::new(), body: (&b""[..]).into(), close: true };
             return self.respond(&refusal, Ending::ProtocolError);
@@ -117,7 +119,8 @@ impl ConnectionMut<'_> {
 
     /// Responds with an SSE stream. Further input is discarded.
     pub(super) fn open_event_stream(&mut self, open: &EventStreamOpen) {
-        let (now, date) = (self.resources.clock.now(), self.resources.clock.http_date());
+        let now = self.resources.clock.now();
+        let date = self.resources.clock.http_date();
         let offer = compression_offer(self.conn);
         let Some((to, terms)) = complete_request(self.conn, true) else { return };
         let endpoint = terms.as_ref().map(|terms| terms.endpoint);
@@ -147,7 +150,8 @@ impl ConnectionMut<'_> {
 
     /// Queues the head of a gzip response and its `first` content. Further content must be queued framed as `input`.
     fn queue_gzip_head(&mut self, to: ReplyTo, fields: [&[Field]; 2], input: StreamFraming, first: &[u8]) {
-        let (date, output) = (self.resources.clock.http_date(), StreamFraming::for_version(to.version));
+        let date = self.resources.clock.http_date();
+        let output = StreamFraming::for_version(to.version);
         let mut checksum = GzipChecksum::default();
         self.queue_head(|out| {
             encode_event_stream_head(out, to, date, [fields[0], &[fields[1], &[GZIP]].concat()]);
@@ -158,7 +162,8 @@ impl ConnectionMut<'_> {
 
     /// Switches the connection's protocol, and transfers its counts in the connection gauge and the backlog totals.
     fn switch_protocol(&mut self, protocol: ProtocolState) {
-        let (process, metrics) = (&self.resources.process, &self.resources.metrics);
+        let process = &self.resources.process;
+        let metrics = &self.resources.metrics;
         metrics.connections.lower(self.conn.kind());
         let backlog = self.conn.queue.backlog_bytes();
         process.update_backlog_totals(self.conn.group(), backlog, 0);
@@ -195,8 +200,8 @@ pub(in crate::engine) fn write_rejection(
     let terms = ResponseMetadata::new(terms, None);
     // The client's HTTP version is unknown.
     let to = ReplyTo { version: Version::Http11, keep_alive: false, head: false };
-    let (date, fields) =
-        (resources.clock.http_date(), [resources.record_response(Some(&terms), response.status), &response.fields]);
+    let date = resources.clock.http_date();
+    let fields = [resources.record_response(Some(&terms), response.status), &response.fields];
     let encode = |out: &mut Vec<u8>| encode_response(out, to, date, response.status, fields, &response.body);
     let (taken, all) = resources.output.write_directly(socket, encode);
     resources.metrics.writes.increment();

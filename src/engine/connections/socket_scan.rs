@@ -71,7 +71,8 @@ impl Connections {
 
     /// Accounts for the socket of a removed connection, which is about to be closed.
     pub(super) fn retire_socket(&mut self, conn: &mut Connection, resources: &mut CoreResources) {
-        let (now, budget) = (resources.clock.now(), &mut resources.socket_budget);
+        let now = resources.clock.now();
+        let budget = &mut resources.socket_budget;
         if !budget.measure(&conn.socket, &mut conn.socket_use, now) {
             return budget.release(&mut conn.socket_use);
         }

@@ -57,7 +57,8 @@ impl Connections {
         room: QueueShare,
         mark: u64,
     ) -> Pushed {
-        let (now, delay) = (resources.clock.now(), resources.core_settings.write_delay);
+        let now = resources.clock.now();
+        let delay = resources.core_settings.write_delay;
         let Some(conn) = self.all.get_mut(id).filter(|conn| conn.flags.delays && conn.accepts_pushes()) else {
             return self.push(resources, id, run, Some(room), mark);
         };
@@ -79,7 +80,8 @@ impl Connections {
         }
         conn.delayed_bytes = bytes as u32;
         conn.audience = self.audience;
-        (conn.progress_at, conn.behind_since) = (now, now);
+        conn.progress_at = now;
+        conn.behind_since = now;
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
             protocol.on_pushed(now);
         }
@@ -101,7 +103,8 @@ impl Connections {
         let HeldWrites { wheel, urgent, due } = &mut self.held;
         urgent.clear();
         let Some(timers) = wheel else { return };
-        let (now, delay) = (resources.clock.now(), resources.core_settings.write_delay);
+        let now = resources.clock.now();
+        let delay = resources.core_settings.write_delay;
         let releases_all =
             delay.is_zero() || resources.output.blocks().bytes_in_use() > resources.limits.delivery_bytes_max;
         timers.advance(if releases_all { Now(u64::MAX) } else { now }, due);

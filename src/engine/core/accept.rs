@@ -120,7 +120,8 @@ impl AcceptState {
         registry: &Registry,
     ) -> bool {
         let now = host.now();
-        let (process, core) = (&host.context().resources.process, host.context().resources.core);
+        let process = &host.context().resources.process;
+        let core = host.context().resources.core;
         match self.acceptor.accept(now) {
             Accepted::Nothing => return false,
             Accepted::OnReservedDescriptor(stream) => {
@@ -230,7 +231,8 @@ fn register_counted_connection<S: Service>(host: &mut ServiceHost<S>, registry: 
 
 /// Rejects a connection without waiting for its request, because its file descriptor is needed.
 fn reject_without_request<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, stream: TcpStream) {
-    let (terms, response) = (host.service().terms(None), host.service().refusal(HttpError::Busy, None));
+    let terms = host.service().terms(None);
+    let response = host.service().refusal(HttpError::Busy, None);
     let resources = &mut host.context_mut().resources;
     resources.metrics.refused.increment();
     let Ok(mut socket) = Socket::from_accepted(stream, resources.process.tls.get()) else { return };

@@ -117,7 +117,8 @@ impl Drain {
     pub(super) fn begin<S: Service>(host: &mut ServiceHost<S>) -> Self {
         let now = host.now();
         let resources = &mut host.context_mut().resources;
-        let (drain_time, work_time) = (resources.limits.drain_time, resources.limits.drain_work_time());
+        let drain_time = resources.limits.drain_time;
+        let work_time = resources.limits.drain_work_time();
         resources.draining = true;
         resources.hears_late = work_time.is_some();
         host.call_service(|service, context| service.on_drain(context));
@@ -173,7 +174,8 @@ impl Drain {
                     debug!(core = host.context().resources.core.0, ?stage, "shutting down: {}", stage.description());
                     self.stage = stage;
                     if stage == DrainStage::Leave {
-                        let (now, drain_time) = (host.now(), host.context().resources.limits.drain_time);
+                        let now = host.now();
+                        let drain_time = host.context().resources.limits.drain_time;
                         self.until = self.until.min(now.after(drain_time)).max(now.after(LEAVE_TIME));
                     }
                 }
@@ -198,7 +200,8 @@ impl Drain {
         }
         self.reject_stalled_requests(host);
         let context = host.context();
-        let (cores, connections) = (context.resources.process.cores(), context.connections.len());
+        let cores = context.resources.process.cores();
+        let connections = context.connections.len();
         if self.stage == DrainStage::Leave && connections == 0 && !expects_more {
             return DrainStep::Done(Outcome::Drained);
         }

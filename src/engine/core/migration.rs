@@ -25,7 +25,8 @@ pub(super) fn perform_requested_moves<S: Service>(
     registry: &Registry,
 ) {
     while let Some(request) = host.context_mut().connections.work_lists_mut().next_move() {
-        let (id, to) = (request.id, request.to);
+        let id = request.id;
+        let to = request.to;
         let Context { connections, resources, .. } = host.context_mut();
         // The input may have arrived together with a hello or a TLS handshake, whose reply is still queued.
         connections.flush_one(id, resources);

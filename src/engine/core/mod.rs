@@ -100,7 +100,8 @@ impl<S: Service> Core<S> {
         } = parts;
         let acceptor = Acceptor::new(listeners, poll.registry(), process.is_port_inherited)?;
         process.opening[usize::from(core.0)].listeners.get_or_init(|| acceptor.listeners());
-        let (wheel, output) = (TimerWheel::new(), Output::default());
+        let wheel = TimerWheel::new();
+        let output = Output::default();
         let core_settings = service.extra_limits();
         let resources = CoreResources {
             clock,

@@ -61,7 +61,8 @@ impl LaneDepths {
     }
 
     fn mark_if_filling(&self, core: CoreId, group: Group, bytes: usize) {
-        let (filling, bit) = (&self.filling[group.index()], 1 << core.0);
+        let filling = &self.filling[group.index()];
+        let bit = 1 << core.0;
         if self.admission_for_depth(bytes) != Admits::Everything && filling.load(SeqCst) & bit == 0 {
             filling.fetch_or(bit, SeqCst);
         }
@@ -80,8 +81,9 @@ impl LaneDepths {
     fn subtract(&self, core: CoreId, group: Group, bytes: usize) -> bool {
         let Some(depth) = self.depth(core, group) else { return false };
         let before = depth.fetch_sub(bytes, SeqCst);
-        let (level, filling, bit) =
-            (self.admission_for_depth(before - bytes), &self.filling[group.index()], 1 << core.0);
+        let level = self.admission_for_depth(before - bytes);
+        let filling = &self.filling[group.index()];
+        let bit = 1 << core.0;
         if level == Admits::Everything && filling.load(SeqCst) & bit != 0 {
             filling.fetch_and(!bit, SeqCst);
             self.mark_if_filling(core, group, depth.load(SeqCst));
@@ -101,7 +103,8 @@ impl LaneDepths {
     /// Returns the most restrictive [`Self::admission`] of all cores.
     #[inline]
     pub(in crate::engine) fn strictest_admission(&self, group: Group) -> Admits {
-        let (mut cores, mut least) = (self.filling[group.index()].load(Relaxed), Admits::Everything);
+        let mut cores = self.filling[group.index()].load(Relaxed);
+        let mut least = Admits::Everything;
         while cores != 0 {
             least = least.min(self.admission(CoreId(cores.trailing_zeros() as u16), group));
             cores &= cores - 1;
@@ -118,11 +121,13 @@ mod tests {
 
     #[test]
     fn strictest_admission_follows_the_fullest_lane() {
-        let (lane, mut state) = (LaneDepths::new(64, 100), 1_u64);
+        let lane = LaneDepths::new(64, 100);
+        let mut state = 1_u64;
         let mut model = [0; 64];
         for _ in 0..20_000 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let (core, now) = ([0, 7, 63][(state >> 60) as usize % 3], (state >> 32) as usize % 110);
+            let core = [0, 7, 63][(state >> 60) as usize % 3];
+            let now = (state >> 32) as usize % 110;
             let before = std::mem::replace(&mut model[core], now);
             let has_eased = lane.update_share(CoreId(core as u16), GROUP, before, now);
             assert_eq!(has_eased, Admits::for_queue_size(now, 100) > Admits::for_queue_size(before, 100));

@@ -78,7 +78,8 @@ pub(super) fn lock_receive_buffer(socket: BorrowedFd<'_>, is_locked: bool) {
         return;
     }
     let locks = if is_locked { SOCK_RCVBUF_LOCK } else { 0 };
-    let (value, len) = ((&raw const locks).cast(), size_of_val(&locks) as libc::socklen_t);
+    let value = (&raw const locks).cast();
+    let len = size_of_val(&locks) as libc::socklen_t;
     // SAFETY: see the module's safety argument.
     let _unsupported = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_BUF_LOCK, value, len) };
 }

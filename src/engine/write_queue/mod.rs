@@ -116,7 +116,8 @@ impl WriteQueue {
     /// Inserts a message after the front piece, which may be partly sent, and after all pieces with [`PRIORITY_MARK`].
     /// The queue must have a piece, and no unsent HTTP head.
     pub(super) fn insert_with_priority(&mut self, blocks: &mut Blocks, message: &[u8]) {
-        let (mut pieces, mut after) = (0, 0);
+        let mut pieces = 0;
+        let mut after = 0;
         self.for_each_unsent(&mut |piece| {
             after = if piece.mark == PRIORITY_MARK { pieces } else { after };
             pieces += 1;
@@ -375,7 +376,8 @@ mod tests {
 
     #[test]
     fn adjacent_runs_of_two_streams_stay_apart() {
-        let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
+        let mut queue = WriteQueue::default();
+        let mut blocks = Blocks::default();
         push(&mut queue, &mut blocks, 0, b"one", 103);
         push(&mut queue, &mut blocks, 0, b"two", 7);
         assert_eq!(unsent_pieces(&queue), [(103, 3), (7, 3)]);
@@ -383,7 +385,8 @@ mod tests {
 
     #[test]
     fn adjacent_runs_of_one_stream_join_under_the_newest_mark() {
-        let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
+        let mut queue = WriteQueue::default();
+        let mut blocks = Blocks::default();
         push(&mut queue, &mut blocks, 0, b"one", 103);
         push(&mut queue, &mut blocks, 0, b"two", 106);
         push(&mut queue, &mut blocks, 1, b"three", 3);
@@ -399,7 +402,8 @@ mod tests {
     #[test]
     fn truncation_leaves_only_whole_messages() {
         for sent in 0..=9 {
-            let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
+            let mut queue = WriteQueue::default();
+            let mut blocks = Blocks::default();
             for (lane, mark) in [(0, 1), (0, 2), (1, 3)] {
                 push(&mut queue, &mut blocks, lane, &length_prefixed_message(2, b'x'), mark);
             }
@@ -414,7 +418,8 @@ mod tests {
 
     #[test]
     fn truncation_keeps_a_partly_sent_head_and_drops_the_rest() {
-        let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
+        let mut queue = WriteQueue::default();
+        let mut blocks = Blocks::default();
         let head = blocks.write_private(b"HTTP/1.1 101\r\n\r\n");
         queue.push_head(&mut blocks, head);
         let run = blocks.write_private(&length_prefixed_message(5, b'x'));
@@ -426,7 +431,8 @@ mod tests {
 
     #[test]
     fn truncation_keeps_a_message_of_unknown_length_whole() {
-        let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
+        let mut queue = WriteQueue::default();
+        let mut blocks = Blocks::default();
         push(&mut queue, &mut blocks, 0, b"abcdef", 1);
         queue.advance(&mut blocks, 2);
         queue.truncate_at_message_boundary(&mut blocks, |_| None);
@@ -435,7 +441,8 @@ mod tests {
 
     #[test]
     fn moving_to_the_backlog_frees_the_blocks_and_keeps_marks() {
-        let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
+        let mut queue = WriteQueue::default();
+        let mut blocks = Blocks::default();
         for mark in 1..=3 {
             push(&mut queue, &mut blocks, 0, &[mark as u8; BLOCK_BYTES], mark);
         }
@@ -458,7 +465,9 @@ mod tests {
     fn large_unshared_piece_moves_to_the_backlog_without_copying() {
         let large = vec![7; 2 * BLOCK_BYTES];
         for shared in [false, true] {
-            let (mut queue, mut other, mut blocks) = (WriteQueue::default(), WriteQueue::default(), Blocks::default());
+            let mut queue = WriteQueue::default();
+            let mut other = WriteQueue::default();
+            let mut blocks = Blocks::default();
             push(&mut queue, &mut blocks, 0, b"small", 1);
             let run = blocks.write_private(&large);
             assert!(queue.push(&mut blocks, run, 2));
@@ -470,7 +479,8 @@ mod tests {
                 let part = queue.parts(blocks).find(|part| part.len() >= large.len()).map(<[u8]>::as_ptr);
                 part.expect("the large message should be in one part")
             };
-            let (before, all) = (place(&queue, &blocks), queued_bytes(&queue, &blocks));
+            let before = place(&queue, &blocks);
+            let all = queued_bytes(&queue, &blocks);
             let age = blocks.seal_oldest_over_limit(0);
             assert_eq!(queue.move_to_backlog(&mut blocks, age), all.len());
             assert_eq!(place(&queue, &blocks) == before, !shared);
@@ -511,7 +521,8 @@ mod tests {
         /// After any sequence of operations, the unsent bytes equal those of a plain vector.
         #[test]
         fn write_queue_behaves_like_a_plain_vector(steps in proptest::collection::vec(arbitrary_step(), 1..80)) {
-            let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
+            let mut queue = WriteQueue::default();
+            let mut blocks = Blocks::default();
             let mut model: Vec<u8> = Vec::new();
             // The bytes at the front of the model that belong to a partly sent message.
             let mut begun = 0;

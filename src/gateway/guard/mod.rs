@@ -170,7 +170,8 @@ impl ClientGuard {
         head: &RequestHead<'_>,
         token: Option<&ScopedToken>,
     ) -> Result<Permits, Denial> {
-        let (limits, mut by_address) = (&self.usage.limits, None);
+        let limits = &self.usage.limits;
+        let mut by_address = None;
         if let Some(max) = limits.address_connections
             && let Some(address) = limits
                 .proxies
@@ -266,11 +267,15 @@ impl ClientGuard {
         if self.scan.is_none() && (self.check_at.is_due(out.now()) || version != self.scanned_version) {
             self.check_at = out.now().after(CHECK_INTERVAL);
             if version != self.scanned_version || self.earliest_expiry <= unix_millis(out.time_of_day()) {
-                (self.scan, self.scanned_version, self.earliest_expiry) = (Some(0), version, u64::MAX);
+                self.scan = Some(0);
+                self.scanned_version = version;
+                self.earliest_expiry = u64::MAX;
             }
         }
         let Some(first) = self.scan else { return Vec::new() };
-        let (end, now_ms, mut lapsed) = (first + CHECKS_PER_TURN, unix_millis(out.time_of_day()), Vec::new());
+        let end = first + CHECKS_PER_TURN;
+        let now_ms = unix_millis(out.time_of_day());
+        let mut lapsed = Vec::new();
         self.scan = (end < self.requests.slot_count()).then_some(end);
         for (conn, request) in (first..end).filter_map(|slot| self.requests.get_by_slot(slot)) {
             let Some(token) = request.token.as_ref().filter(|_| request.is_long_lived) else { continue };

@@ -63,7 +63,8 @@ pub(super) struct TokenResolver {
 
 impl TokenResolver {
     pub(super) fn new(link: Arc<SharedAuth>) -> Self {
-        let (version, policy) = (link.authority.policy_version(), link.authority.policy());
+        let version = link.authority.policy_version();
+        let policy = link.authority.policy();
         let (reply_to, results) = unbounded();
         Self {
             link,
@@ -111,7 +112,9 @@ impl TokenResolver {
 
     fn defer(&mut self, out: &dyn Outbox, conn: ConnId, text: &[u8], hash: TokenHash) -> Option<Verification> {
         let Some(verifier) = self.link.verifier.get() else { return Some(Err(UNKNOWN)) };
-        let (link, reply_to, core) = (Arc::clone(&self.link), self.reply_to.clone(), out.core());
+        let link = Arc::clone(&self.link);
+        let reply_to = self.reply_to.clone();
+        let core = out.core();
         link.authority.usage.principals.set_current_time(out.now());
         let reply = Box::new(move |result| {
             if reply_to.send((conn, result)).is_ok() {

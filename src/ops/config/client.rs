@@ -157,7 +157,8 @@ impl ClientCommand {
             "check" => ClientAction::Check { warn: args.remove_one("warn"), critical: args.remove_one("critical") },
             _ => return None,
         };
-        let (json, colorless) = (args.get_flag("json"), args.get_flag("no-color"));
+        let json = args.get_flag("json");
+        let colorless = args.get_flag("no-color");
         let url_flag = if name == "check" { args.remove_one("url-flag") } else { None };
         Some(Self { url: url_flag.or_else(|| args.remove_one("url"))?, json, colorless, action })
     }
@@ -248,7 +249,8 @@ pub(super) fn take_attributes(args: &mut ArgMatches, names: &[&'static str]) -> 
 fn parse_tail_from(text: &str) -> Result<TailFrom, &'static str> {
     let position = || {
         let mut parts = text.rsplitn(3, ':');
-        let (seq, epoch) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let seq = parts.next()?.parse().ok()?;
+        let epoch = parts.next()?.parse().ok()?;
         let session = parts.next().filter(|session| !session.is_empty())?;
         Some(TailFrom::Positions(vec![(session.to_owned(), epoch, seq)]))
     };

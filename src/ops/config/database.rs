@@ -54,7 +54,8 @@ pub(super) fn listing_entry(name: &'static str, url: Option<&DatabaseUrl>) -> (&
 
 /// Reads the secret setting `name`, such as `database-url`.
 pub(super) fn resolve(settings: &Settings<'_>, name: &str) -> Result<Option<DatabaseUrl>, ConfigError> {
-    let (variable, flag) = (flag_to_variable(name), format!("{name}-file"));
+    let variable = flag_to_variable(name);
+    let flag = format!("{name}-file");
     let parse = |url: &str| {
         let is_postgres = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
         (is_postgres && url.bytes().all(|byte| byte.is_ascii_graphic())).then(|| url.to_owned())

@@ -50,7 +50,8 @@ impl DeadLetterCommand {
         }
         let to_all = verb == "redrive" && args.get_flag("to-all");
         let Some(id) = args.remove_one("id") else {
-            let (session, tenant) = (args.remove_one("session")?, args.remove_one("tenant-id"));
+            let session = args.remove_one("session")?;
+            let tenant = args.remove_one("tenant-id");
             return Some(match verb {
                 "redrive" => Self::RedriveSession { session, tenant, to_all },
                 _ => Self::DropSession { session, tenant },

@@ -71,7 +71,8 @@ pub(super) fn resolve_limits(
     }
     let message_bytes_max = DeviceLimits::default().frame_bytes_max;
     if settings.find("max-connections").is_some() {
-        (plan.connections, plan.message_bytes) = (0, message_bytes_max);
+        plan.connections = 0;
+        plan.message_bytes = message_bytes_max;
     } else {
         let fits = |message_bytes| MemoryPlan { message_bytes, ..plan }.fits_budget();
         plan.message_bytes =
@@ -136,8 +137,8 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
         let defaults = Limits::default();
         let share = share.max((connections * SUBSCRIPTION_BYTES * SHARES).div_ceil(defaults.remembered_bytes_max));
         let scaled = |default: usize| default * share / SHARES;
-        let (sessions, has_devices) =
-            (settings.read_switch("sessions", false)?, settings.read_switch("devices", false)?);
+        let sessions = settings.read_switch("sessions", false)?;
+        let has_devices = settings.read_switch("devices", false)?;
         let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.find(flag).is_some());
         let possible = machine.connection_capacity(cores).min(limits::CONNECTIONS_MAX);
         let connections_max = scaled(possible.min(CONNECTIONS_DEFAULT)).max(connections).clamp(1, possible);
@@ -179,7 +180,8 @@ fn find_largest_satisfying(
     if !holds(least)? {
         return Ok(None);
     }
-    let (mut low, mut high) = (least, most);
+    let mut low = least;
+    let mut high = most;
     while high - low > 1 {
         let middle = usize::midpoint(low, high);
         if holds(middle)? { low = middle } else { high = middle }
@@ -228,7 +230,8 @@ mod tests {
                 continue;
             }
             // The lengths of the lists have no common factor, so the cases cover their combinations evenly.
-            let (mib, cores) = (sizes[case % 12], [1, 2, 3, 8, 16, 32, 64][case % 7]);
+            let mib = sizes[case % 12];
+            let cores = [1, 2, 3, 8, 16, 32, 64][case % 7];
             let descriptors = [2048, 20_000, 65_536, 1 << 19, 1 << 20][case % 5];
             eprintln!("{mib} MiB, {cores} cores, {descriptors} descriptors, {features:?}");
             let resolved = resolve(mib, cores, &features, descriptors);

@@ -493,7 +493,8 @@ impl Config {
     /// Returns a warning if `setting` was given as a flag that other settings make ineffective.
     fn unused_flag_warning(&self, setting: &ListedSetting) -> Option<String> {
         let row = rows().find(|row| row.flag == setting.name && setting.source == Source::Flag)?;
-        let (sessions, devices) = (self.limits.sessions, self.limits.devices.on);
+        let sessions = self.limits.sessions;
+        let devices = self.limits.devices.on;
         let condition = match row.flag {
             "host" | "port" if self.socket.is_some() => "with --listen",
             "data-dir" if !sessions && !devices && self.history.is_none() => {

@@ -116,8 +116,8 @@ fn running_values(listed: &[ListedSetting], mut limits: AllLimits) -> HashMap<&'
     let is_default = |name| listed.iter().any(|setting| setting.name == name && setting.source == Source::Default);
     let kept = rows().filter(|row| (!row.reloadable || row.counts_toward_memory_budget()) && is_default(row.flag));
     let setting = |row: &SettingRow| {
-        let (name, value) =
-            (format!("{} (which cannot change without a restart)", row.flag), row.format_limit_value(&mut limits)?);
+        let name = format!("{} (which cannot change without a restart)", row.flag);
+        let value = row.format_limit_value(&mut limits)?;
         Some((row.flag, Setting { name, source: Source::Default, value }))
     };
     kept.filter_map(setting).collect()

@@ -358,7 +358,8 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
         assert!(config.notices().iter().any(|line| line.contains("AEP_MEMORY")));
         // All defaults shrink by the same factor, unless the body size sets a higher minimum.
         let part = |limits: &Limits| (limits.backlog_bytes_max >> 16, limits.connections_max);
-        let ((backlog, connections), (all, most)) = (part(&config.limits), part(&whole.limits));
+        let (backlog, connections) = part(&config.limits);
+        let (all, most) = part(&whole.limits);
         assert!((backlog * most).abs_diff(connections * all) < most.max(all) || memory < 300, "{memory}");
     }
     assert!(!whole.notices().iter().any(|line| line.contains("AEP_MEMORY")));

@@ -33,7 +33,8 @@ struct FileStamp {
 impl FileStamp {
     /// Returns `None` for a pipe or a device, which cannot be read twice.
     fn from_metadata(file: &Metadata) -> Option<Self> {
-        let (inode, changed) = ((file.dev(), file.ino()), (file.ctime(), file.ctime_nsec()));
+        let inode = (file.dev(), file.ino());
+        let changed = (file.ctime(), file.ctime_nsec());
         file.is_file().then_some(Self { inode, bytes: file.len(), changed })
     }
 
@@ -106,7 +107,8 @@ impl FileReader {
             Some(reused) => reused.clone(),
             None => {
                 let file = File::open(&path)?;
-                let (stamp, mut content) = (FileStamp::from_metadata(&file.metadata()?), Vec::new());
+                let stamp = FileStamp::from_metadata(&file.metadata()?);
+                let mut content = Vec::new();
                 if file.take(bytes_max + 1).read_to_end(&mut content)? as u64 > bytes_max {
                     let problem = format!("the file is larger than {bytes_max} bytes");
                     return Err(io::Error::new(ErrorKind::InvalidData, problem));
@@ -144,7 +146,8 @@ impl Config {
         let mut groups = BTreeMap::<Option<&Path>, (FileGroup, bool)>::new();
         for file in self.files.files.iter().filter(|file| file.stamp.is_some()) {
             let key = (!self.files.tls_paths.contains(&file.path)).then_some(&*file.path);
-            let ((group, has_changed), stamp) = (groups.entry(key).or_default(), FileStamp::from_path(&file.path));
+            let (group, has_changed) = groups.entry(key).or_default();
+            let stamp = FileStamp::from_path(&file.path);
             group.0.insert(file.path.clone(), stamp);
             *has_changed |= stamp != file.stamp;
         }

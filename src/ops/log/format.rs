@@ -135,7 +135,8 @@ mod tests {
         let subscriber =
             tracing_subscriber::fmt().event_format(JsonFormatter).with_writer(move || writer.clone()).finish();
         tracing::subscriber::with_default(subscriber, || {
-            let (none, agent) = (None::<&str>, "a \"b\"\n\u{1b}[31m");
+            let none = None::<&str>;
+            let agent = "a \"b\"\n\u{1b}[31m";
             tracing::info!(agent, none, bytes = 7usize, left = -1, full = true, peer = %"::1", "it is {}", "cut");
         });
         let line = String::from_utf8(written.0.lock().unwrap().clone()).unwrap();

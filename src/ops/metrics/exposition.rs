@@ -114,7 +114,8 @@ impl Collector for RelayCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let Self(metrics) = self;
         for row in ROWS {
-            let (help, sets) = (row.help.trim_start(), &metrics.sets);
+            let help = row.help.trim_start();
+            let sets = &metrics.sets;
             let more = FEATURE_ROWS.iter().filter(|more| CONTINUED == (row.name, more.name));
             let more: Vec<Sample> = more.flat_map(|more| combine_samples(more, &metrics.feature_sets)).collect();
             match RENAMED.iter().find(|(before, _)| *before == row.name) {

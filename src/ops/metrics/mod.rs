@@ -365,7 +365,8 @@ mod tests {
     #[test]
     fn counts_are_summed_and_connections_are_reported_per_core() {
         let metrics = Metrics::new(2);
-        let (first, second) = (metrics.core(0), metrics.core(1));
+        let first = metrics.core(0);
+        let second = metrics.core(1);
         first.events_in.add(3);
         second.events_in.add(4);
         second.connections.raise(ConnectionKind::EventStream);

@@ -25,7 +25,8 @@ pub(super) struct ProcessMetric {
 
 pub(super) fn process_metrics(connections: u64) -> Vec<ProcessMetric> {
     let read = |file| read_proc(file).unwrap_or_default();
-    let (stat, status) = (read("self/stat"), read("self/status"));
+    let stat = read("self/stat");
+    let status = read("self/status");
     let row =
         |name, help, is_counter, value: Option<f64>| value.map(|value| ProcessMetric { name, help, is_counter, value });
     let rows = [

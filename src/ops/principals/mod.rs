@@ -66,7 +66,8 @@ struct PrincipalRegistry {
 
 impl PrincipalRegistry {
     fn limits_for_principal(&self, name: &str) -> PrincipalLimits {
-        let (own, default) = (self.limits.get(name).copied().unwrap_or_default(), self.default_limits);
+        let own = self.limits.get(name).copied().unwrap_or_default();
+        let default = self.default_limits;
         PrincipalLimits {
             events: own.events.or(default.events),
             bytes: own.bytes.or(default.bytes),
@@ -114,7 +115,8 @@ impl PrincipalTable {
             return Arc::clone(usage);
         }
         if registry.by_name.len() >= registry.sweep_at.max(SWEEP_MIN) {
-            let (now, stored) = (Now(self.now.load(Ordering::Relaxed)), &registry.history_bytes);
+            let now = Now(self.now.load(Ordering::Relaxed));
+            let stored = &registry.history_bytes;
             // Unlike `strong_count`, `get_mut` makes the last holder's charges visible.
             registry.by_name.retain(|_, usage| {
                 Arc::get_mut(usage).is_none_or(|usage| !usage.has_full_burst(now) || stored.contains_key(&usage.key()))
@@ -131,7 +133,8 @@ impl PrincipalTable {
     /// Sets the limits of all principals, including those that are connected. `limits` overrides `default_limits`.
     pub(crate) fn set_limits(&self, default_limits: PrincipalLimits, limits: BTreeMap<String, PrincipalLimits>) {
         let mut registry = lock(&self.registry);
-        (registry.default_limits, registry.limits) = (default_limits, limits);
+        registry.default_limits = default_limits;
+        registry.limits = limits;
         registry.by_name.values().for_each(|usage| usage.set_limits(registry.limits_for_principal(usage.name())));
     }
 
@@ -167,7 +170,8 @@ impl PrincipalTable {
         if let Some((writer, needed)) = writer {
             let wanted = writer.held[limit as usize].load(Ordering::Relaxed) + needed as u64;
             if wanted > amount {
-                (amount, heaviest) = (wanted, writer);
+                amount = wanted;
+                heaviest = writer;
             }
         }
         (is_shared && amount > (capacity as u64 / HEAVY_SHARE).max(1)).then(|| Arc::clone(heaviest))

@@ -160,7 +160,8 @@ impl<K: Copy> BroadcastGroup<K> {
             self.reported = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
         }
         // Count the frames not queued, so that a member that takes everything costs no bookkeeping.
-        let (mut missed, mut behind) = (0, Vec::new());
+        let mut missed = 0;
+        let mut behind = Vec::new();
         let audience = std::mem::take(&mut self.audience).max(self.members.len());
         with_audience(out, audience, |out| {
             for &member in &self.members {

@@ -163,7 +163,8 @@ fn expected_pushes<const N: usize>(pushes: [(&str, u64); N]) -> Vec<(String, u64
 
 #[test]
 fn adjacent_frames_are_queued_with_one_push_per_member() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[7, 8, 9]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[7, 8, 9]);
     for (turn, mark) in [["one", "2", "iii"], ["4", "five", "vi"]].into_iter().zip([7, 14]) {
         for frame in turn {
             let run = out.write(0, frame);
@@ -182,7 +183,8 @@ fn adjacent_frames_are_queued_with_one_push_per_member() {
 
 #[test]
 fn non_adjacent_frames_are_pushed_in_order() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[7]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[7]);
     for (lane, frame) in [(0, "a"), (1, "b"), (0, "c"), (0, "d"), (1, "e")] {
         let run = out.write(lane, frame);
         group.add_frame(run, QueueShare::Unreserved);
@@ -193,7 +195,8 @@ fn non_adjacent_frames_are_pushed_in_order() {
 
 #[test]
 fn stream_offsets_follow_the_added_frames() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[7]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[7]);
     let run = out.write(0, "one");
     assert_eq!((group.add_frame(run, QueueShare::Whole), group.flushed_offset(), group.end_offset()), (0..3, 0, 3));
     let run = out.write(1, "four");
@@ -207,7 +210,8 @@ fn stream_offsets_follow_the_added_frames() {
 
 #[test]
 fn full_members_are_reported_and_others_get_every_frame() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[6, 7, 8, 9]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[6, 7, 8, 9]);
     out.queue(7).queued = UNRESERVED - 4;
     out.queue(9).queued = UNRESERVED;
     for frame in ["aaa", "bbb", "c"] {
@@ -235,7 +239,8 @@ fn full_members_are_reported_and_others_get_every_frame() {
 
 #[test]
 fn frame_uses_the_queue_reserve_only_if_allowed() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[7, 8]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[7, 8]);
     out.queue(7).queued = UNRESERVED - 3;
     out.queue(8).queued = UNRESERVED - 2;
     for (frame, room) in [("aaa", QueueShare::Unreserved), ("bbb", QueueShare::Whole)] {
@@ -251,7 +256,8 @@ fn frame_uses_the_queue_reserve_only_if_allowed() {
 
 #[test]
 fn full_member_is_reported_with_its_progress_across_separate_runs() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[7]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[7]);
     for (lane, frame) in [(0, "aa"), (0, "aa"), (1, "bb"), (1, "bb"), (1, "bb")] {
         let run = out.write(lane, frame);
         group.add_frame(run, QueueShare::Unreserved);
@@ -267,7 +273,8 @@ fn full_member_is_reported_with_its_progress_across_separate_runs() {
 
 #[test]
 fn closed_member_is_skipped_and_not_reported() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[7, 8, 9]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[7, 8, 9]);
     out.queue(7).refusals = [Pushed::Gone].into();
     out.queue(8).refusals = [Pushed::Full, Pushed::Gone].into();
     for lane in [0, 1] {
@@ -282,7 +289,8 @@ fn closed_member_is_skipped_and_not_reported() {
 
 #[test]
 fn member_gets_only_frames_added_between_joining_and_leaving() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[6, 7, 8]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[6, 7, 8]);
     let run = out.write(0, "one");
     group.add_frame(run, QueueShare::Unreserved);
     group.flush(&mut out);
@@ -302,7 +310,8 @@ fn member_gets_only_frames_added_between_joining_and_leaving() {
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
 #[should_panic(expected = "a member joined while frames were pending")]
 fn joining_with_pending_frames_panics() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[7]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[7]);
     let run = out.write(0, "x");
     group.add_frame(run, QueueShare::Unreserved);
     group.join(conn(8), 'b');
@@ -312,7 +321,8 @@ fn joining_with_pending_frames_panics() {
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
 #[should_panic(expected = "a member left while frames were pending")]
 fn leaving_with_pending_frames_panics() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[7]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[7]);
     let run = out.write(0, "x");
     group.add_frame(run, QueueShare::Unreserved);
     group.leave(0);
@@ -320,7 +330,8 @@ fn leaving_with_pending_frames_panics() {
 
 #[test]
 fn a_group_without_members_or_without_frames_pushes_nothing() {
-    let (mut out, mut group) = (RecordingOutbox::default(), group_with_members(&[]));
+    let mut out = RecordingOutbox::default();
+    let mut group = group_with_members(&[]);
     let run = out.write(0, "x");
     group.add_frame(run, QueueShare::Unreserved);
     let settled = group.flush(&mut out);

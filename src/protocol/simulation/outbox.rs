@@ -329,7 +329,8 @@ impl<M> Outbox for SimOutbox<M> {
         let is_movable = |socket: &&mut Socket| !socket.has_moved && socket.queued == 0 && !socket.is_closing();
         let socket = self.sockets.get_mut(&conn).filter(is_movable);
         let Some(socket) = socket.filter(|_| self.allows_moves && to != self.core) else { return false };
-        (socket.has_moved, socket.moves_to) = (true, Some(to));
+        socket.has_moved = true;
+        socket.moves_to = Some(to);
         if let Some(message) = message {
             socket.inbox.push_front(message.to_vec());
         }
@@ -376,7 +377,8 @@ impl<M: Mail> SimOutbox<M> {
             SendLane::Fanout => assert!(!self.ended[FANOUT], "only replies may be sent after the end of a lane"),
             SendLane::IngestReserved | SendLane::FanoutReserved => {}
         }
-        let (mail, is_ingest) = (SizedMail::new(mail), lane.is_ingest());
+        let mail = SizedMail::new(mail);
+        let is_ingest = lane.is_ingest();
         if is_ingest {
             self.ingest_bytes[usize::from(to.0)].fetch_add(mail.weight, Ordering::Relaxed);
         }

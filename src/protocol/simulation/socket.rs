@@ -198,7 +198,8 @@ impl Socket {
             && (mark == last.mark || mark == last.mark.wrapping_add(u64::from(run.len)))
         {
             last.bytes.extend_from_slice(bytes);
-            (last.mark, last.end) = (mark, end);
+            last.mark = mark;
+            last.end = end;
         } else {
             self.pieces.push_back(QueuedBytes { bytes: bytes.to_vec(), mark, end });
         }

@@ -17,7 +17,8 @@ pub(super) fn placement_to_position(placement @ (epoch, seq): SortPosition) -> O
 pub(super) fn to_keyed_item(place: IndexEntry, text: StoredText<'_>) -> ScanItem<'_> {
     match text {
         StoredText::Intact(raw, outline) => {
-            let (placement, outline) = (placement_to_position(place.placement), Outline::unpack(outline));
+            let placement = placement_to_position(place.placement);
+            let outline = Outline::unpack(outline);
             let position = placement.filter(|_| place.is_sequenced);
             ScanItem::Event(StoredEvent { position, placement, arrival: place.arrival, outline, raw })
         }

@@ -58,7 +58,8 @@ impl<'a> DiskStore<'a> {
                 .or(marks.next_expected_position()),
             None => marks.lowest_admitted(),
         };
-        let (known_since, rank) = (session.id, session.last_arrival());
+        let known_since = session.id;
+        let rank = session.last_arrival();
         Ok(SessionMetadata { marks, earliest, known_since, rank, has_uncertain_end: false })
     }
 

@@ -22,7 +22,8 @@ pub(crate) fn import_buffered_events(
 ) -> HistoryResult<u64> {
     let Some(first) = relays.first() else { return Ok(0) };
     let is_unused = database.bounds().last == 0 && database.processes()?.is_empty();
-    let (mut events, mut lost) = (Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut lost = 0;
     for directory in relays.iter().map(|relay| relay.owner.directory()) {
         let evicted = directory.all_tombstones().map(|(_, marks)| marks.evicted_arrival());
         let trimmed = directory.newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
@@ -39,7 +40,8 @@ pub(crate) fn import_buffered_events(
         // The relay has run without its history, and has evicted events. Earlier cursors must get a gap notice.
         database.record_loss_now()?;
     }
-    let (mut parser, mut count) = (Parser::lenient(first.shared.fingerprinter.clone()), 0);
+    let mut parser = Parser::lenient(first.shared.fingerprinter.clone());
+    let mut count = 0;
     let mut label = String::new();
     for step in events.chunks(STEP_EVENTS) {
         database.run_urgent_maintenance()?;
@@ -48,7 +50,8 @@ pub(crate) fn import_buffered_events(
                 if is_unused {
                     database.skip_to_arrival(imported_range(*arrival).0);
                 }
-                let (mut result, principal) = (Ok(false), directory.principal(*session));
+                let mut result = Ok(false);
+                let principal = directory.principal(*session);
                 directory.scan(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
                     if let Some(event) =
                         parser.parse(stored.raw).ok().and_then(|event| to_incoming_event(&event, principal, &mut label))

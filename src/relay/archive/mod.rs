@@ -100,7 +100,8 @@ impl ArchiveWorker {
         metrics: Arc<FeatureMetrics>,
     ) -> HistoryResult<Self> {
         let (sender, requests) = unbounded();
-        let (status, bounds) = (Arc::new(ArchiveStatus::default()), database.bounds());
+        let status = Arc::new(ArchiveStatus::default());
+        let bounds = database.bounds();
         status.set_committed(bounds.last, bounds.disordered);
         shared.set_stored_sessions(database.session_count());
         let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
@@ -257,7 +258,8 @@ impl ArchiveWorker {
                 if let Some(writeback) = &mut self.writeback {
                     writeback.on_commit(bytes);
                 }
-                (is_written, self.is_untidy) = (true, true);
+                is_written = true;
+                self.is_untidy = true;
             }
             self.report_write_result(result.map(drop), now_ms);
         }
@@ -274,7 +276,8 @@ impl ArchiveWorker {
     /// Makes the owners drop from memory what retention has removed.
     fn notify_owners_of_removal(&mut self, post: &mut ArchivePost<'_>) {
         if let Some(bounds) = self.database.committed_bounds().filter(|bounds| bounds.removed > self.expired) {
-            (self.expired, self.is_untidy) = (bounds.removed, true);
+            self.expired = bounds.removed;
+            self.is_untidy = true;
             self.resume_removal();
             self.shared.owners.every_core().for_each(|owner| post(owner, RelayNotice::Expired(bounds.removed).into()));
         }
@@ -361,7 +364,8 @@ fn append_batch(database: &mut HistoryDatabase, owned: &mut OwnerBatch, now_ms: 
     owned.arrival = database.bounds().last;
     // Only the database decides what is a duplicate. Otherwise memory could lack an event that the disk has.
     owned.batch.make_fingerprints_unique(owned.arrival);
-    let (mut stored, mut label) = (0, String::new());
+    let mut stored = 0;
+    let mut label = String::new();
     for (index, event) in (0..).zip(owned.batch.events()) {
         match to_incoming_event(&event, owned.publisher(index as usize), &mut label) {
             Some(event) if database.append(&event, now_ms)? => stored += 1,

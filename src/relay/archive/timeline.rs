@@ -7,7 +7,8 @@ use crate::store::history::{HistoryDatabase, HistoryResult, ProcessRow};
 
 /// Records the process that `own` belongs to. Returns its timeline as the continuation of the stored processes.
 pub(super) fn register_process(database: &mut HistoryDatabase, own: &CursorTimeline) -> HistoryResult<CursorTimeline> {
-    let (earlier, last) = (database.processes()?, database.bounds().last);
+    let earlier = database.processes()?;
+    let last = database.bounds().last;
     let ends = earlier.iter().skip(1).map(|next| next.began_after).chain([last]);
     let valid = earlier.iter().zip(ends).filter(|(row, _)| (1..=CORES_MAX).contains(&row.cores.into()));
     let archived = valid.map(|(row, end)| {

@@ -155,7 +155,8 @@ impl EntryTable {
 
     /// Adds an entry, which must be the latest arrival. Call `reserve` first.
     pub(super) fn insert(&mut self, entry: Entry) {
-        let (id, key) = (self.next_id(), entry.key());
+        let id = self.next_id();
+        let key = entry.key();
         debug_assert!(self.arrivals.back().is_none_or(|last| last.number < entry.arrival), "arrivals out of order");
         self.fingerprints.insert(entry.fingerprint, id);
         self.arrivals.push_back(Arrival { number: entry.arrival, id });

@@ -180,7 +180,8 @@ impl BufferModel {
         let Some(mut reader) = self.reader.take() else {
             return;
         };
-        let (mut served, mut scratch) = (Vec::new(), Vec::new());
+        let mut served = Vec::new();
+        let mut scratch = Vec::new();
         let by_arrival = self.is_replay_done(&reader);
         let mut visit = |stored: StoredEvent<'_>| served.push((stored.arrival, stored.position, stored.raw.to_vec()));
         let finished = if let Some(cursor) = reader.replay {
@@ -241,7 +242,8 @@ impl BufferModel {
         self.pool.check_invariants();
         self.buffer.check_invariants();
         assert!(self.pool.held_bytes() >= self.buffer.held_bytes());
-        let (mut served, mut scratch) = (Vec::new(), Vec::new());
+        let mut served = Vec::new();
+        let mut scratch = Vec::new();
         let all = ReplayCursor::everything(self.buffer.marks());
         let end = self.buffer.page(&self.pool, all, u64::MAX, usize::MAX, &mut scratch, &mut |stored| {
             served.push((stored.position, stored.arrival, stored.raw.to_vec()));
@@ -332,7 +334,8 @@ impl Session {
 
     fn check(&self) {
         self.buffer.check_invariants();
-        let (all, mut scratch) = (ReplayCursor::everything(self.buffer.marks()), Vec::new());
+        let all = ReplayCursor::everything(self.buffer.marks());
+        let mut scratch = Vec::new();
         self.buffer.page(&self.pool, all, u64::MAX, usize::MAX, &mut scratch, &mut |stored| {
             assert!(stored.raw.iter().eq(stored.arrival.to_le_bytes().iter().cycle().take(stored.raw.len())));
         });

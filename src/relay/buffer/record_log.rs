@@ -324,7 +324,8 @@ impl RecordLog {
 
     #[cfg(test)]
     pub(super) fn check_invariants<'a>(&self, bodies: impl Iterator<Item = (&'a BodyLocation, usize)>) {
-        let (mut live, mut spread) = (0, 0);
+        let mut live = 0;
+        let mut spread = 0;
         for (body, len) in bodies {
             match body {
                 BodyLocation::Whole(_) => live += HEADER_BYTES + len,
@@ -400,7 +401,8 @@ mod tests {
     #[test]
     fn multi_segment_record_wastes_little_space() {
         for len in (WHOLE_BYTES_MAX..200_000).step_by(97) {
-            let (mut left, mut held) = (len, 0);
+            let mut left = len;
+            let mut held = 0;
             while left > 0 {
                 let class = segment_class_for_remainder(left);
                 held += class.bytes();

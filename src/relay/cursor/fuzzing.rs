@@ -33,7 +33,8 @@ fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
             panic!("translation dropped the cursor");
         };
         let point = timeline.resolve(&cursor).expect("the timeline includes the cursor's process");
-        let (after, (lowest, highest)) = (point.last_read_arrival(CoreId(0), "s1"), point.last_read_range(CoreId(0)));
+        let after = point.last_read_arrival(CoreId(0), "s1");
+        let (lowest, highest) = point.last_read_range(CoreId(0));
         assert!((lowest..=highest).contains(&after));
         (after, point.may_cover_lost_events())
     };
@@ -48,7 +49,8 @@ fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
 
 /// Compares the text that is updated in place with the entries that it stands for.
 fn check_advance(cursor: &StreamCursor, timeline: &CursorTimeline, steps: &[u8]) {
-    let (mut entries, mut is_exact) = (cursor.arrivals.clone(), true);
+    let mut entries = cursor.arrivals.clone();
+    let mut is_exact = true;
     let mut live = LiveCursor::new(entries.len());
     live.set_timeline(timeline);
     (0..).zip(&entries).for_each(|(owner, entry)| live.advance(CoreId(owner), *entry));

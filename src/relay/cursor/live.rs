@@ -79,7 +79,8 @@ impl LiveCursor {
 
     /// Sets the timeline that the text refers to.
     pub(crate) fn set_timeline(&mut self, timeline: &CursorTimeline) {
-        (self.timeline, self.offset) = (timeline.id, timeline.offset);
+        self.timeline = timeline.id;
+        self.offset = timeline.offset;
         self.compact();
     }
 
@@ -191,7 +192,9 @@ mod tests {
         fn the_live_text_equals_the_arrivals_after_any_updates(
             steps in prop::collection::vec((0..3_u16, 0..36_u32), 1..60),
         ) {
-            let (timeline, mut live, mut arrivals) = (timeline(9, 3), LiveCursor::new(3), [0_u64; 3]);
+            let timeline = timeline(9, 3);
+            let mut live = LiveCursor::new(3);
+            let mut arrivals = [0_u64; 3];
             live.set_timeline(&timeline);
             for (owner, bits) in steps {
                 arrivals[usize::from(owner)] += 1 << bits;
@@ -207,7 +210,8 @@ mod tests {
             steps in prop::collection::vec((0..2_u16, 0..36_u32), 1..60),
         ) {
             let timeline = timeline(9, 2).with_tags(CursorTags { own, valid: Vec::new(), unseen: 0 });
-            let (mut live, mut arrivals) = (LiveCursor::new(2), [1_u64 << 16; 2]);
+            let mut live = LiveCursor::new(2);
+            let mut arrivals = [1_u64 << 16; 2];
             live.set_timeline(&timeline);
             (0..2).for_each(|owner| live.advance(CoreId(owner), 1 << 16));
             for (owner, bits) in steps {

@@ -84,7 +84,8 @@ impl StreamCursor {
         let ([FORMAT, cores, width], rest) = text.split_first_chunk::<3>().map(|(head, rest)| (*head, rest))? else {
             return None;
         };
-        let (cores, width) = (read_number(&[cores])? as usize + 1, read_number(&[width])? as usize);
+        let cores = read_number(&[cores])? as usize + 1;
+        let width = read_number(&[width])? as usize;
         if !(1..=WIDTH_MAX).contains(&width) || text.len() != HEAD_DIGITS + cores * width {
             return None;
         }
@@ -142,7 +143,8 @@ fn encode_cursor(
     arrivals: impl ExactSizeIterator<Item = u64> + Clone,
 ) -> (u64, usize) {
     let lowest = arrivals.clone().min().unwrap_or(0);
-    let (highest, (_, tag)) = (arrivals.clone().max().unwrap_or(0), split_tag(timeline));
+    let highest = arrivals.clone().max().unwrap_or(0);
+    let (_, tag) = split_tag(timeline);
     let base = if tag == 0 || highest < tag.into() {
         lowest
     } else {
@@ -345,7 +347,8 @@ impl CursorTimeline {
         if !self.is_shared && ![1, owners.cores()].contains(&cores) {
             return None;
         }
-        let (lowest, highest) = (*cursor.arrivals.iter().min()?, *cursor.arrivals.iter().max()?);
+        let lowest = *cursor.arrivals.iter().min()?;
+        let highest = *cursor.arrivals.iter().max()?;
         let tags = self.tags.as_ref().filter(|_| tag != 0);
         let unchecked = tags.filter(|tags| !tags.is_valid(tag, highest));
         if unchecked.is_some_and(|tags| highest >= tags.unseen) {
@@ -451,7 +454,8 @@ mod tests {
 
     #[test]
     fn cursor_from_an_earlier_process_resumes_each_session_at_its_former_owners_entry() {
-        let (earlier, other) = (timeline(1, 4), timeline(3, 4));
+        let earlier = timeline(1, 4);
+        let other = timeline(3, 4);
         let process = ArchivedProcess { id: earlier.id(), owners: earlier.owners, end: 13, is_imported: false };
         let later = timeline(2, 3).with_predecessors(vec![process]);
         let point = later.resolve(&earlier.cursor_after([10, 11, 12, 13].into_iter())).unwrap();

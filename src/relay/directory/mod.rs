@@ -248,7 +248,8 @@ impl Directory {
     /// Stops recording principals, unless the directory already has sessions.
     pub(crate) fn stop_tracking_principals(&mut self) {
         if self.names.is_empty() {
-            (self.holdings, self.charged_from) = (None, u64::MAX);
+            self.holdings = None;
+            self.charged_from = u64::MAX;
         }
     }
 

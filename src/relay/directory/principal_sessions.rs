@@ -88,7 +88,8 @@ impl PrincipalSessions {
     }
 
     fn insert(&mut self, slot: u32, bytes: usize, principal: Arc<PrincipalUsage>, recency: &RecencyList) {
-        let (index, filed) = (slot as usize, recency.tick(slot));
+        let index = slot as usize;
+        let filed = recency.tick(slot);
         if index >= self.sessions.len() {
             self.sessions.resize_with(index + 1, || None);
         }

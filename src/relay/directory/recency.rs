@@ -87,7 +87,8 @@ impl RecencyList {
             *own = tick.max(*own);
             return;
         }
-        let (older, tick) = (self.newest, tick.max(self.newest_tick()));
+        let older = self.newest;
+        let tick = tick.max(self.newest_tick());
         self.remove(slot);
         self.links[slot as usize] = Link { tick, older, newer: NONE };
         self.connect_neighbors(older, slot);

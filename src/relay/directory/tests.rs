@@ -59,7 +59,8 @@ fn write_with_eviction(all: &mut [Directory], own: usize, name: &str, event: &Ne
 
 #[test]
 fn duplicates_and_older_ticks_do_not_make_a_session_the_newest() {
-    let (mut directory, mut emitter) = (directory(1 << 20), Emitter::default());
+    let mut directory = directory(1 << 20);
+    let mut emitter = Emitter::default();
     let first = emitter.next(b"{}");
     let a = written_session_id(directory.write("a", &first, 10));
     let b = written_session_id(directory.write("b", &emitter.next(b"{}"), 20));
@@ -78,7 +79,8 @@ fn duplicates_and_older_ticks_do_not_make_a_session_the_newest() {
 
 #[test]
 fn a_recreated_session_keeps_its_marks_and_gets_a_new_id() {
-    let (mut directory, mut emitter) = (directory(1 << 20), Emitter::default());
+    let mut directory = directory(1 << 20);
+    let mut emitter = Emitter::default();
     let before = written_session_id(directory.write("a", &emitter.next(b"{}"), 1));
     assert_eq!(directory.evict(before).unwrap().events, 1);
     let from = Position { epoch: 0, seq: 0 };
@@ -94,7 +96,8 @@ fn a_recreated_session_keeps_its_marks_and_gets_a_new_id() {
 
 #[test]
 fn evicting_a_session_frees_all_but_its_tombstone() {
-    let (mut directory, mut emitter) = (directory(8 << 20), Emitter::default());
+    let mut directory = directory(8 << 20);
+    let mut emitter = Emitter::default();
     let raw = vec![b'x'; 100_000];
     for _ in 0..EVENTS_MAX {
         directory.write("a", &emitter.next(&raw), 1).unwrap();
@@ -107,7 +110,8 @@ fn evicting_a_session_frees_all_but_its_tombstone() {
 
 #[test]
 fn tombstones_are_bounded_by_count_and_by_bytes() {
-    let (mut directory, mut emitter) = (directory(64 << 20), Emitter::default());
+    let mut directory = directory(64 << 20);
+    let mut emitter = Emitter::default();
     for number in 0..TOMBSTONES_MAX + 10 {
         let id = written_session_id(directory.write(&format!("session-{number}"), &emitter.next(b"{}"), 1));
         directory.evict(id).unwrap();
@@ -147,12 +151,15 @@ fn publishing_succeeds_with_any_memory_budget() {
 
 #[test]
 fn iteration_visits_each_session_once_despite_evictions() {
-    let (mut directory, mut emitter) = (directory(8 << 20), Emitter::default());
+    let mut directory = directory(8 << 20);
+    let mut emitter = Emitter::default();
     let names: Vec<String> = (0..40).map(|number| format!("session-{number}")).collect();
     for name in &names {
         directory.write(name, &emitter.next(b"{}"), 1).unwrap();
     }
-    let (mut held, mut gone, mut at) = (Vec::new(), Vec::new(), None::<Arc<str>>);
+    let mut held = Vec::new();
+    let mut gone = Vec::new();
+    let mut at = None::<Arc<str>>;
     loop {
         let from = at.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let mut ahead = directory.sessions_and_tombstones(from).map(|(name, kept)| match kept {
@@ -193,7 +200,8 @@ proptest! {
     /// Compares recency, names and tombstones with a map from name to `(tick, step, events)`.
     #[test]
     fn directory_matches_a_naive_model(steps in prop::collection::vec((0usize..6, 0u64..3, 0u8..8), 1..120)) {
-        let (mut directory, mut emitter) = (directory(3 * CHUNK_BYTES), Emitter::default());
+        let mut directory = directory(3 * CHUNK_BYTES);
+        let mut emitter = Emitter::default();
         let mut model: HashMap<&str, (u64, usize, usize)> = HashMap::new();
         let mut evicted: HashSet<&str> = HashSet::new();
         let raw = vec![b'x'; 20_000];
@@ -212,13 +220,15 @@ proptest! {
                     entry.2 -= directory.trim_lowest(id, 1);
                 },
                 _ => {
-                    let (before, tick) = (directory.session(name), 5 + step as u64 - lag.min(step as u64));
+                    let before = directory.session(name);
+                    let tick = 5 + step as u64 - lag.min(step as u64);
                     match directory.write(name, &emitter.next(&raw), tick) {
                         Ok(written) => {
                             prop_assert_eq!(written.created, !model.contains_key(name));
                             let entry = model.entry(name).or_insert((tick, step, 0));
                             if tick >= entry.0 {
-                                (entry.0, entry.1) = (tick, step);
+                                entry.0 = tick;
+                                entry.1 = step;
                             }
                             entry.2 = (entry.2 + 1).min(EVENTS_MAX);
                             evicted.remove(name);

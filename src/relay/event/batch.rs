@@ -25,7 +25,9 @@ struct BatchEvent {
 impl Batch {
     /// Appends a copy of the event.
     pub fn push(&mut self, event: Event<'_>) {
-        let (raw, text, extensions) = (self.raw.len(), self.text.len(), self.extensions.len());
+        let raw = self.raw.len();
+        let text = self.text.len();
+        let extensions = self.extensions.len();
         self.raw.push_str(event.raw);
         self.text.push_str(event.text);
         self.extensions.extend_from_slice(event.extensions);

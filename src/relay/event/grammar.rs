@@ -22,7 +22,8 @@ const CATEGORIES: [&str; 13] = [
 /// Returns the scope of an event type, or `None` if the type is invalid.
 pub(super) fn event_type_scope(kind: &str) -> Option<Scope> {
     let dot = kind.bytes().position(|byte| byte == b'.')?;
-    let (first, rest) = (kind.get(..dot)?, kind.get(dot + 1..)?);
+    let first = kind.get(..dot)?;
+    let rest = kind.get(dot + 1..)?;
     if first == "x" {
         return vendor_type_scope(rest);
     }

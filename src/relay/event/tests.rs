@@ -151,7 +151,8 @@ fn each_scope_enforces_its_required_and_forbidden_attributes() {
         members.extend(more);
         json_object(&members)
     };
-    let (session, seq) = (("session", r#""s""#), ("seq", "1"));
+    let session = ("session", r#""s""#);
+    let seq = ("seq", "1");
     for (kind, scope) in [
         ("control.attention.respond", Scope::Command),
         ("control.cancel", Scope::Command),

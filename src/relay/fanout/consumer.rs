@@ -78,7 +78,10 @@ pub struct Consumer {
 impl Consumer {
     #[must_use]
     pub fn new(conn: ConnId, binding: Binding) -> Self {
-        let (subs, weight, dropped, ended) = (SmallVec::new(), 0, 0, false);
+        let subs = SmallVec::new();
+        let weight = 0;
+        let dropped = 0;
+        let ended = false;
         Self {
             conn,
             binding,
@@ -105,7 +108,8 @@ impl Consumer {
     }
 
     pub(crate) fn enable_cursors(&mut self, as_events: bool) {
-        (self.uses_cursors, self.wants_cursor_events) = (true, as_events);
+        self.uses_cursors = true;
+        self.wants_cursor_events = as_events;
     }
 
     pub(crate) fn wants_cursor_events(&self) -> bool {

@@ -93,7 +93,8 @@ impl CursorReplay {
                 None => (None, Some(GapReason::UnknownCursor)),
             },
         };
-        let (mut replay, mut uneven) = (Self::for_catch_up(watched), (CoreMask::NONE, 0));
+        let mut replay = Self::for_catch_up(watched);
+        let mut uneven = (CoreMask::NONE, 0);
         if let Some(point) = &point {
             let highest;
             (replay.progress, highest) = cursor_entry_ranges(point, filter, watched, owners);
@@ -151,7 +152,9 @@ impl CursorReplay {
         let Some(opening) = &mut self.opening else { return };
         if reason == GapReason::UnknownCursor {
             // The cursor is ahead of an owner or was revoked, so it does not show which events the consumer has.
-            (opening.gap, opening.point, opening.unchecked) = (Some(reason), None, None);
+            opening.gap = Some(reason);
+            opening.point = None;
+            opening.unchecked = None;
         }
         opening.gap.get_or_insert(reason);
     }
@@ -218,7 +221,8 @@ impl CursorReplay {
             levelling.level = levelling.level.saturating_add(levelling.pass_length).min(levelling.end);
             levelling.pass_length = levelling.pass_length.saturating_mul(PASS_GROWTH);
         } else if let Some(InitialReplayState { start: start @ CursorStart::After(_), point, .. }) = &mut self.opening {
-            (*start, *point) = (CursorStart::Now, None);
+            *start = CursorStart::Now;
+            *point = None;
         }
     }
 
@@ -231,7 +235,8 @@ impl CursorReplay {
         live: bool,
         has_skipped_live: bool,
     ) -> Option<ReadProgress> {
-        let (after, level) = (self.progress.get(owner)?, self.levelling.map(|levelling| levelling.level));
+        let after = self.progress.get(owner)?;
+        let level = self.levelling.map(|levelling| levelling.level);
         let until = level.unwrap_or(snapshot).max(after);
         if until == after && (level.is_some() || !has_skipped_live) {
             return None;
@@ -336,7 +341,8 @@ fn cursor_entry_ranges(
     watched: CoreMask,
     owners: &Owners,
 ) -> (PerCoreNumbers, PerCoreNumbers) {
-    let (mut lowest, mut highest) = (PerCoreNumbers::new(watched, u64::MAX), PerCoreNumbers::new(watched, 0));
+    let mut lowest = PerCoreNumbers::new(watched, u64::MAX);
+    let mut highest = PerCoreNumbers::new(watched, 0);
     let mut include = |owner, (low, high): (u64, u64)| {
         lowest.set(owner, lowest.get(owner).map_or(low, |known| known.min(low)));
         highest.set(owner, highest.get(owner).map_or(high, |known| known.max(high)));

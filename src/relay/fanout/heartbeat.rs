@@ -77,7 +77,8 @@ impl CursorHeartbeat {
             .collect();
         let steps = u32::try_from(self.due.len() / CONSUMERS_PER_STEP + 1).unwrap_or(u32::MAX);
         let interval = shared.limits.heartbeat_interval;
-        (self.step_at, self.step_time) = (Some(now.after(interval / 8)), interval / 2 / steps);
+        self.step_at = Some(now.after(interval / 8));
+        self.step_time = interval / 2 / steps;
     }
 
     /// Sends the queries and heartbeats that are due. All pending events must have been queued for their consumers.

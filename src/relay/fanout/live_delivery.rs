@@ -163,7 +163,8 @@ impl LiveDelivery {
             consumers.schedule_cursor_frame(id);
         }
         let Some(class) = consumers.classes().class(id) else { return 0 };
-        let (individuals, members) = (class.individual_subscriptions().len(), class.members());
+        let individuals = class.individual_subscriptions().len();
+        let members = class.members();
         if members.is_empty() {
             return individuals;
         }
@@ -258,7 +259,8 @@ fn event_origin(event: &Event<'_>, arrived: EventArrival) -> EventOrigin {
 
 /// Returns an event's interned session name and position, if a `closing` frame can report them.
 fn position_to_log(consumers: &mut Consumers, event: &Event<'_>) -> Option<(Arc<str>, Position)> {
-    let (session, position) = (event.session()?, event.position()?);
+    let session = event.session()?;
+    let position = event.position()?;
     Some((consumers.interned_name(session)?, position))
 }
 

@@ -158,7 +158,8 @@ impl Fanout {
     /// Starts delivery for a subscription that has been confirmed to its client.
     pub fn begin_delivery(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
         let Some(subscription) = self.consumers.begin_subscription(sub) else { return };
-        let (conn, has_replay) = (subscription.conn(), subscription.replay_priority().is_some());
+        let conn = subscription.conn();
+        let has_replay = subscription.replay_priority().is_some();
         if subscription.ignores_last_event_id()
             && let Some(Binding::Stream(framing)) =
                 self.subscriptions().consumer(conn).map(|consumer| consumer.binding())

@@ -88,19 +88,25 @@ impl<'a> PageDelivery<'a> {
         let scope = joint.map_or_else(|| smallvec![(owner, u64::MAX)], |replay| replay.snapshots.iter().collect());
         let subscription = consumers.subscriptions().get(sub)?;
         let conn = subscription.conn();
-        let (class, (cursor, uncovered_bytes)) = (subscription.class(), subscription.replay_cursor(consumers.cursor()));
+        let class = subscription.class();
+        let (cursor, uncovered_bytes) = subscription.replay_cursor(consumers.cursor());
         let key = consumers.classes().class(class)?.key();
-        let (ceiling, cursors, grants) = (key.ceiling, key.cursors.is_some(), key.filter.grants().cloned());
+        let ceiling = key.ceiling;
+        let cursors = key.cursors.is_some();
+        let grants = key.filter.grants().cloned();
         let cursor_scope = consumers.cursor_scope(conn);
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
-        let (binding, alone) = (consumer.binding(), consumer.subscriptions().len() == 1);
+        let binding = consumer.binding();
+        let alone = consumer.subscriptions().len() == 1;
         if consumer.has_unreported_drops() {
             // Live events of other subscriptions were dropped since the page was requested.
             consumer.push_dropped_notice(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
         let plain = alone && consumer.delivered_commands().is_none() && grants.is_none();
         let coverage = (!alone).then(BTreeMap::new);
-        let (session, note, interned_name) = ("", SessionGapState::default(), None);
+        let session = "";
+        let note = SessionGapState::default();
+        let interned_name = None;
         Some(Self {
             out,
             consumers,
@@ -129,7 +135,9 @@ impl<'a> PageDelivery<'a> {
 
     /// Queues the page. Returns how many deferred gap checks it has added to the subscription.
     pub(super) fn deliver(&mut self, frames: &mut FrameEncoder, parser: &mut Parser, metrics: &CoreMetrics) -> usize {
-        let (page, mut gap_checks, mut gap) = (self.page, 0, None);
+        let page = self.page;
+        let mut gap_checks = 0;
+        let mut gap = None;
         for (index, item) in page.items.iter().enumerate() {
             match *item {
                 PageItem::Session { name, note } => self.begin_session(session_name(page, name), note),
@@ -193,7 +201,8 @@ impl<'a> PageDelivery<'a> {
     }
 
     fn begin_session(&mut self, session: &'a str, note: SessionGapState) {
-        (self.session, self.note) = (session, note);
+        self.session = session;
+        self.note = note;
         self.interned_name =
             if self.binding == Binding::WebSocket { self.consumers.interned_name(session) } else { None };
         if !self.plain {
@@ -280,7 +289,8 @@ impl<'a> PageDelivery<'a> {
     /// Reports a gap, unless it was already reported. `earliest` rises with every further loss, so it identifies the
     /// gap.
     fn report_gap_once(&mut self, earliest: Position) {
-        let (sub, session) = (self.sub, self.session);
+        let sub = self.sub;
+        let session = self.session;
         let replay = self.consumers.subscriptions_mut().get_mut(sub).and_then(Subscription::replay_mut);
         let known = replay.and_then(|replay| replay.announced.insert(session.into(), earliest));
         if known == Some(earliest) {

@@ -43,10 +43,12 @@ impl Fanout {
         timeline: &Arc<CursorTimeline>,
         mut required: RequiredOwners,
     ) {
-        let (owners, uses_cursors) = (self.shared.owners, spec.uses_cursors());
+        let owners = self.shared.owners;
+        let uses_cursors = spec.uses_cursors();
         let watched = spec.filter.matching_owners(&owners);
         let replay = Replay::new(&spec.from, spec.live, &spec.filter, watched, &owners, timeline);
-        let (replays, read) = (replay.is_some(), replay.as_ref().map_or(watched, |replay| replay.owners()));
+        let replays = replay.is_some();
+        let read = replay.as_ref().map_or(watched, |replay| replay.owners());
         let point = replay.as_ref().and_then(|replay| replay.cursors.as_ref()?.resume_point().cloned());
         if uses_cursors {
             self.consumers.cursor_mut().set_timeline(timeline);

@@ -44,8 +44,8 @@ pub struct ReplayDelivery {
 impl ReplayDelivery {
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        let (turns, newest_live) =
-            (PageRequestLimiter::new(shared.budgets.pages_in_flight()), vec![0; shared.owners.cores()].into());
+        let turns = PageRequestLimiter::new(shared.budgets.pages_in_flight());
+        let newest_live = vec![0; shared.owners.cores()].into();
         Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, turns, newest_live }
     }
 
@@ -204,7 +204,8 @@ impl ReplayDelivery {
         let conn = subscription.conn();
         let Some(replay) = subscription.replay_mut() else { return };
         let has_ended_round = next.as_ref().is_some_and(ReadProgress::is_between_rounds);
-        let (uses_cursors, has_more) = (replay.cursors.is_some(), replay.paging.on_page(next));
+        let uses_cursors = replay.cursors.is_some();
+        let has_more = replay.paging.on_page(next);
         // An owner that gets events faster than the consumer reads must not keep the others waiting.
         if has_ended_round {
             replay.paging.rotate();

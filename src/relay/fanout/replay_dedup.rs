@@ -113,7 +113,9 @@ impl ReplayDedup {
 
 impl FilterGroup {
     fn new(filter: &Arc<Filter>, until: u64) -> Self {
-        let (filter, resumed, cursors) = (Arc::clone(filter), Vec::new(), Vec::new());
+        let filter = Arc::clone(filter);
+        let resumed = Vec::new();
+        let cursors = Vec::new();
         Self { filter, since: u64::MAX, until, everything: false, resumed, cursors, lowest: (0, None) }
     }
 

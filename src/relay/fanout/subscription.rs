@@ -102,7 +102,8 @@ impl Replay {
         if live && from.starts_at_next_event() {
             return None;
         }
-        let (mut replay, mut read) = (Self::empty(live), watched);
+        let mut replay = Self::empty(live);
+        let mut read = watched;
         match from {
             SubscriptionStart::Cursor(start) => {
                 replay.cursors = Some(Box::new(CursorReplay::new(start, timeline, filter, watched, owners)));
@@ -130,7 +131,8 @@ impl Replay {
                 }
                 // A position outside the filter still gets its gap notice, so its owner is read too.
                 let with_positions: CoreMask = by_owner.keys().copied().collect();
-                (replay.unread, read) = (watched.without(with_positions), watched.union(with_positions));
+                replay.unread = watched.without(with_positions);
+                read = watched.union(with_positions);
                 let first =
                     |(owner, asked)| (owner, replay.new_read_progress(0, ReplayPhase::Positions { asked, at: None }));
                 replay.paging = Paging::new(by_owner.into_iter().map(first));
@@ -553,7 +555,8 @@ impl Subscription {
             && let Some(owner) = replay.unread.iter().nth(spread % replay.unread.len().max(1))
             && let Some(progress) = replay.multi_owner_request()
         {
-            (replay.is_joint, replay.all_sessions) = (true, None);
+            replay.is_joint = true;
+            replay.all_sessions = None;
             return replay.paging.push_first(owner, progress);
         }
         while let Some(replay) = self.replay_mut()
@@ -643,7 +646,8 @@ impl Subscription {
     /// Removes from the weight what the resume no longer uses. Returns that size in bytes.
     pub(super) fn release_resume_memory(&mut self) -> usize {
         let is_level = self.cursor_replay().is_some_and(|(replay, _)| !replay.is_aligning_owners());
-        let (is_live, keeps_nothing) = (self.is_live(), self.covered.is_none() && self.gap_checks.is_none());
+        let is_live = self.is_live();
+        let keeps_nothing = self.covered.is_none() && self.gap_checks.is_none();
         let ResumeFootprint { cursor, replay, kept, .. } = &mut self.weight.resume;
         let parts = [(cursor, is_live || is_level), (replay, is_live), (kept, is_live && keeps_nothing)];
         parts.into_iter().filter(|(_, is_unused)| *is_unused).map(|(bytes, _)| std::mem::take(bytes)).sum()

@@ -61,7 +61,8 @@ impl Subscriptions {
     }
 
     pub fn insert(&mut self, subscription: Subscription) -> SubRef {
-        let (conn, weight) = (subscription.conn(), subscription.footprint());
+        let conn = subscription.conn();
+        let weight = subscription.footprint();
         let sub = self.slab.insert(subscription);
         let Some(consumer) = self.consumers.get_mut(conn) else { return sub };
         consumer.add_subscription(sub, weight.whole);

@@ -54,7 +54,8 @@ impl ActivityGrants {
             // rule, all its other rules are ignored too.
             let mut filter = Filter::everything();
             if entry.sessions.is_none() {
-                (filter.texts, filter.extensions) = (entry.filter.texts.clone(), entry.filter.extensions.clone());
+                filter.texts = entry.filter.texts.clone();
+                filter.extensions = entry.filter.extensions.clone();
             }
             GrantEntry { filter, ..entry.clone() }
         });
@@ -197,7 +198,8 @@ impl GrantEntry {
     fn parse_read(value: Value<'_>) -> Result<Self, String> {
         const RULE: &str =
             "each entry of this grant must be an object with only the keys filter and capture, each at most once";
-        let (mut entry, mut ceiling) = (None, None);
+        let mut entry = None;
+        let mut ceiling = None;
         if value.kind != Kind::Object {
             return Err(RULE.to_owned());
         }

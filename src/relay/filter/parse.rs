@@ -260,7 +260,8 @@ fn parse_exact_or_prefix<'a>(name: &str, value: Value<'a>) -> Result<Literal<'a>
 }
 
 fn parse_session_rule(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<NamePatterns, FilterError> {
-    let (mut exact, mut prefixes) = (Vec::new(), Vec::new());
+    let mut exact = Vec::new();
+    let mut prefixes = Vec::new();
     for literal in parse_scalar_list(name, value, budget)? {
         match literal {
             Literal::Prefix(prefix) => prefixes.push(prefix.into()),
@@ -271,7 +272,8 @@ fn parse_session_rule(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -
 }
 
 fn parse_type_rule(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<NamePatterns, FilterError> {
-    let (mut exact, mut prefixes) = (Vec::new(), Vec::new());
+    let mut exact = Vec::new();
+    let mut prefixes = Vec::new();
     for literal in parse_scalar_list(name, value, budget)? {
         match literal {
             Literal::Text(pattern) if pattern.contains('*') => {
@@ -303,7 +305,9 @@ fn parse_epochs(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Resu
 }
 
 fn parse_extension_rule(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Scalars, FilterError> {
-    let (mut texts, mut integers, mut booleans) = (Vec::new(), Vec::new(), Vec::new());
+    let mut texts = Vec::new();
+    let mut integers = Vec::new();
+    let mut booleans = Vec::new();
     for literal in parse_scalar_list(name, value, budget)? {
         match literal {
             Literal::Integer(integer) => integers.push(integer),
@@ -335,7 +339,8 @@ fn capture_bit(text: &str) -> u8 {
 
 /// Parses `{"gte": level}`, `{"lte": level}` or both into a bit set.
 fn parse_severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<u8, FilterError> {
-    let (mut gte, mut lte) = (None, None);
+    let mut gte = None;
+    let mut lte = None;
     for member in value.members() {
         budget.take()?;
         let operator = json::unescape(member.name).map_err(|_| {

@@ -267,7 +267,8 @@ fn equivalent_filters_are_equal() {
         (r#"{"type":1}"#, r#"{"agent":true}"#),
         (r#"{"epoch":0.5}"#, r#"{"epoch":-1}"#),
     ] {
-        let (a, b) = (parse_valid(a), parse_valid(b));
+        let a = parse_valid(a);
+        let b = parse_valid(b);
         assert_eq!(a, b);
         assert_eq!(hasher.hash_one(&a), hasher.hash_one(&b));
     }

@@ -127,7 +127,8 @@ pub fn encode_roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
     let mut frame = begin_typed_object("roster");
     write_id(&mut frame, "id", id);
     frame.raw("entries", b"[");
-    let (head, tail) = (frame.unfinished(), list_closing_bytes(truncated));
+    let head = frame.unfinished();
+    let tail = list_closing_bytes(truncated);
     let payload_bytes = head.len() + entries.len() + tail.len();
     // The entries can be large, so copy them only once.
     let mut out = Vec::with_capacity(payload_bytes + 10);

@@ -120,7 +120,8 @@ impl FrameEncoder {
 
     /// Returns the event's shared frame for this binding and ceiling, writing it on first use.
     pub fn shared_frame(&mut self, out: &mut dyn Outbox, event: &Event<'_>, binding: Binding, ceiling: Capture) -> Run {
-        let (row, column) = (binding.index(), ceiling as usize);
+        let row = binding.index();
+        let column = ceiling as usize;
         if let Some(run) = self.runs[row][column] {
             return run;
         }

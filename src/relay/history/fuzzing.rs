@@ -38,7 +38,8 @@ pub fn fuzz_history_token(input: &[u8]) {
     let (all, after_all) = read_page(&mut cores, &format!("limit={LIMIT_MAX}&{query}"));
     assert_eq!(after_all, None);
 
-    let (mut paged, mut next) = (Vec::new(), Some(query.to_owned()));
+    let mut paged = Vec::new();
+    let mut next = Some(query.to_owned());
     while let Some(asked) = next {
         let (items, token) = read_page(&mut cores, &asked);
         assert!(items.len() <= limit);
@@ -95,7 +96,8 @@ fn read_page(cores: &mut [Owner], query: &str) -> (Vec<String>, Option<String>) 
 }
 
 fn run_query(owner: &mut Owner, core: CoreId, request: &HistoryRequest) -> Box<HistoryQuery> {
-    let (mut parser, mut mail) = (Parser::lenient(Fingerprinter::new()), RelayMailQueue::new());
+    let mut parser = Parser::lenient(Fingerprinter::new());
+    let mut mail = RelayMailQueue::new();
     let mut progress = request.owner_query(core, &owners(), owner.timeline());
     loop {
         match progress.phase {

@@ -238,7 +238,8 @@ impl RunningRequest {
         let own =
             self.parts[usize::from(owner.0)].as_ref().filter(|own| matches!(own.target, HistoryTarget::Nothing))?;
         let mut query = self.request.build_query(list, PAGE_BYTES);
-        (query.until, query.cached_after) = (own.until, own.cached_after);
+        query.until = own.until;
+        query.cached_after = own.cached_after;
         let mut until = PerCoreNumbers::new(CoreMask::all(self.parts.len()), 0);
         for (core, part) in (0..).map(CoreId).zip(self.parts.iter().flatten()) {
             until.set(core, part.until.unwrap_or(0));
@@ -418,7 +419,8 @@ fn write_list(
     let complete_from = unfinished.filter_map(|part| part.found.items.last()).map(|(rank, _)| *rank).max();
     let mut items: Vec<&(u64, Vec<u8>)> = parts.iter().flat_map(|part| &part.found.items).collect();
     items.sort_unstable_by_key(|(rank, _)| std::cmp::Reverse(*rank));
-    let (all, mut bytes) = (items.len(), 0);
+    let all = items.len();
+    let mut bytes = 0;
     let fitting = items.iter().take(limit).take_while(|(rank, item)| {
         let is_first = bytes == 0;
         bytes += item.len();

@@ -30,7 +30,8 @@ impl Relay {
             return;
         }
         let Self { core, ingest, allowances, owner, inflow, cluster, .. } = self;
-        let (now, websocket_events) = (out.out().now(), ingest.unsent_websocket_bytes());
+        let now = out.out().now();
+        let websocket_events = ingest.unsent_websocket_bytes();
         ingest.offer_batches(&mut |conn, to, batch| {
             let bytes = batch.batch.weight();
             if let Some(conn) = conn {
@@ -72,7 +73,8 @@ impl Relay {
             return;
         }
         let room = self.websocket_capacity(out);
-        let (allowances, now) = (&mut self.allowances, out.out().now());
+        let allowances = &mut self.allowances;
+        let now = out.out().now();
         // The first connection resumed may use all capacity, so rotate the order.
         self.parked.rotate_left(1);
         self.parked.retain(|conn| {

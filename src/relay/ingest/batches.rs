@@ -140,7 +140,8 @@ impl BatchesByOwner {
 
     /// Passes all batches to `take`, owner by owner, and resets the counts.
     pub(super) fn drain(&mut self, mut take: impl FnMut(CoreId, Box<OwnerBatch>)) {
-        (self.events, self.bytes) = (0, 0);
+        self.events = 0;
+        self.bytes = 0;
         for owner in std::mem::take(&mut self.owners).iter() {
             while let Some(batch) = self.by_owner[usize::from(owner.0)].pop_front() {
                 take(owner, batch);
@@ -180,7 +181,8 @@ impl BatchTablePool {
 /// Sets the publisher of the event that is added to `owned` next.
 #[inline(never)]
 fn set_next_publisher(owned: &mut OwnerBatch, publisher: Option<&Principal>) {
-    let (next, usage) = (owned.batch.len(), publisher.map(|publisher| &publisher.usage));
+    let next = owned.batch.len();
+    let usage = publisher.map(|publisher| &publisher.usage);
     if owned.publisher(next).map(Arc::as_ptr) != usage.map(Arc::as_ptr) {
         owned.publishers.push((next, usage.cloned()));
     }

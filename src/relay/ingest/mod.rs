@@ -230,12 +230,15 @@ impl Ingest {
     ) -> PostParseOutcome {
         self.merged.begin_iteration();
         let mut budget = PARSE_BYTES_PER_TURN;
-        let (mut refused, mut empty, mut largest) = (Vec::new(), Vec::new(), 0);
+        let mut refused = Vec::new();
+        let mut empty = Vec::new();
+        let mut largest = 0;
         while budget > 0
             && let Some(mut job) = self.jobs.pop_front()
         {
             let given = budget.min(PARSE_BYTES_PER_JOB);
-            let (mut left, mut taken) = (given, 0);
+            let mut left = given;
+            let mut taken = 0;
             let mut merge = |conn, event: Event<'_>, by: Option<&Principal>| {
                 self.homes.record_first_session(&shared.owners, conn, &event);
                 self.merged.try_add(shared, conn, event, by, may_merge)
@@ -578,7 +581,8 @@ mod tests {
 
     #[test]
     fn single_event_posts_share_a_batch_and_keep_their_order_among_other_posts() {
-        let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(CoreId(0), 1));
+        let shared = Shared::new(Limits::default(), 1, false);
+        let mut ingest = Ingest::new(CoreId(0), 1);
         let [a, b, c, d, e] = ["a", "b", "c", "d", "e"].map(event_json);
         let bodies = [a.clone(), format!("{a}\n{{"), format!("{b}\n"), format!("{c}\n{d}"), e];
         let offered = post_bodies(&mut ingest, &shared, &bodies, true);
@@ -600,10 +604,12 @@ mod tests {
     #[test]
     fn posts_are_not_merged_under_backpressure_or_above_the_per_iteration_limit() {
         let limits = Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() };
-        let (shared, bodies) = (Shared::new(limits, 1, false), vec![event_json("a"); 20]);
+        let shared = Shared::new(limits, 1, false);
+        let bodies = vec![event_json("a"); 20];
         let alone = |slots: std::ops::Range<usize>| slots.map(|slot| (Some(conn_id(slot)), 1)).collect::<Vec<_>>();
         assert_eq!(batch_sizes(&post_bodies(&mut Ingest::new(CoreId(0), 1), &shared, &bodies, false)), alone(0..20));
-        let (merged, mut ingest) = (1024 / bodies[0].len(), Ingest::new(CoreId(0), 1));
+        let merged = 1024 / bodies[0].len();
+        let mut ingest = Ingest::new(CoreId(0), 1);
         for _iteration in 0..2 {
             let offered = post_bodies(&mut ingest, &shared, &bodies, true);
             assert_eq!(batch_sizes(&offered), [vec![(None, merged)], alone(merged..20)].concat());
@@ -612,7 +618,8 @@ mod tests {
 
     #[test]
     fn each_merged_post_is_answered_once_by_its_own_owner() {
-        let (shared, mut ingest) = (Shared::new(Limits::default(), 8, false), Ingest::new(CoreId(0), 8));
+        let shared = Shared::new(Limits::default(), 8, false);
+        let mut ingest = Ingest::new(CoreId(0), 8);
         let bodies: Vec<_> = (0..200).map(|slot| event_json(&slot.to_string())).collect();
         let mut answered = Vec::new();
         for (_, owner, owned) in post_bodies(&mut ingest, &shared, &bodies, true).into_iter().rev() {
@@ -630,7 +637,8 @@ mod tests {
 
     #[test]
     fn pongs_wait_for_unsent_websocket_events_without_splitting_their_batch() {
-        let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(CoreId(0), 1));
+        let shared = Shared::new(Limits::default(), 1, false);
+        let mut ingest = Ingest::new(CoreId(0), 1);
         for slot in 0..2 {
             with_event(r#""type":"run.started","session":"a","seq":1"#, |event| {
                 ingest.push_websocket_event(&shared, event, None, None);

@@ -102,8 +102,11 @@ mod tests {
 
     #[test]
     fn a_batch_is_not_reused_while_a_core_reads_it() {
-        let (mut lent, mut random) = (FanoutBatchPool::default(), Random(1));
-        let (mut unread, mut spare, mut reused) = (Vec::new(), Batch::default(), 0);
+        let mut lent = FanoutBatchPool::default();
+        let mut random = Random(1);
+        let mut unread = Vec::new();
+        let mut spare = Batch::default();
+        let mut reused = 0;
         for arrival in 1..2000 {
             spare.clear();
             let (shared, spent) = lent.share_and_recycle(fanout_with_event(spare, arrival, random.index(1000)));
@@ -123,7 +126,8 @@ mod tests {
     #[test]
     fn a_large_batch_buffer_is_reused_for_at_most_one_small_event() {
         for large in (0..40).map(|kib| kib << 10) {
-            let (mut lent, mut spare) = (FanoutBatchPool::default(), Batch::default());
+            let mut lent = FanoutBatchPool::default();
+            let mut spare = Batch::default();
             let mut heavy = 0;
             for (arrival, padding) in (1..).zip([0, large, 0, 0, 0, 0, 0, 0, 0]) {
                 spare.clear();

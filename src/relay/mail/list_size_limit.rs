@@ -42,7 +42,8 @@ impl SizeHistogram {
     #[must_use]
     pub fn per_connection_limit(&self, bytes_max: usize) -> usize {
         let bytes_max = bytes_max as u64;
-        let (mut fits, mut over) = (0, bytes_max + 1);
+        let mut fits = 0;
+        let mut over = bytes_max + 1;
         while over - fits > 1 {
             let middle = fits + (over - fits) / 2;
             *(if self.total_bytes_with_limit(middle) <= bytes_max { &mut fits } else { &mut over }) = middle;

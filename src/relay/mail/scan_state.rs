@@ -40,7 +40,8 @@ impl SlotSet {
 
     /// Adds a number. Returns whether it is new.
     pub(crate) fn insert(&mut self, slot: u32) -> bool {
-        let (is_new, word) = (!self.contains(slot), slot as usize / 64);
+        let is_new = !self.contains(slot);
+        let word = slot as usize / 64;
         self.0.resize(self.0.len().max(word + 1), 0);
         self.0[word] |= 1 << (slot % 64);
         is_new

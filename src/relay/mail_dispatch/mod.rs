@@ -50,7 +50,8 @@ impl Relay {
 
     /// Sends the events that WebSocket clients have published to their owners.
     pub(super) fn flush_websocket_events(&mut self, out: &mut dyn Post<RelayMail>) {
-        let (sent, mut bytes) = (&mut self.sent, 0);
+        let sent = &mut self.sent;
+        let mut bytes = 0;
         self.ingest.flush_websocket_events(&self.shared, &mut |to, input| {
             bytes += input.event_bytes();
             sent.push_back((to, RelayMail::Owner(input)));
@@ -219,7 +220,8 @@ impl Relay {
 
     /// Counts the evicted sessions that were still active, and logs a warning at most once a minute.
     pub(super) fn report_active_evictions(&mut self, out: &mut dyn Outbox) {
-        let (now, count) = (out.now(), self.owner.take_active_evictions(out.now()));
+        let now = out.now();
+        let count = self.owner.take_active_evictions(out.now());
         self.owner.log_evicted_principal(now);
         // With a stored history, an eviction loses nothing.
         if count == 0 || self.owner.has_archive() {

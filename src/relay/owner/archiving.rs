@@ -73,7 +73,8 @@ impl Owner {
     /// Makes the owner continue the stored history. Memory has none of its events yet.
     pub(in crate::relay) fn attach_archive(&mut self, link: ArchiveLink, timeline: Arc<CursorTimeline>) {
         let arrival = link.status.last_committed_arrival();
-        (self.arrival, self.timeline) = (arrival, timeline);
+        self.arrival = arrival;
+        self.timeline = timeline;
         self.directory.raise_forgotten_arrival(arrival);
         self.shared.owner_status(self.core).publish(OwnerProgress { arrival, newest_event: arrival });
         self.archive = Some(Box::new(OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0 }));

@@ -32,7 +32,8 @@ impl Owner {
         needed: usize,
         publisher: Option<&Arc<PrincipalUsage>>,
     ) -> Result<bool, RemoteEviction> {
-        let (writer, table) = (self.directory.session(writer), self.shared.principals());
+        let writer = self.directory.session(writer);
+        let table = self.shared.principals();
         let payer = writer.and_then(|id| self.directory.principal(id)).or(publisher).unwrap_or(table.main());
         let capacity = self.shared.replay_budget.capacity_bytes();
         let heaviest = table.principal_to_evict_from(BufferLimit::Bytes, capacity, Some((payer, needed)));

@@ -17,7 +17,8 @@ type SessionList = BTreeMap<String, (String, u64, u64)>;
 fn list_sessions(owners: &[Owner]) -> SessionList {
     let sessions = owners.iter().flat_map(|Owner { directory, .. }| {
         directory.oldest_first().map(move |(tick, id)| {
-            let (name, principal) = (directory.name_and_buffer(id).unwrap().0, directory.principal(id).unwrap());
+            let name = directory.name_and_buffer(id).unwrap().0;
+            let principal = directory.principal(id).unwrap();
             (name.to_owned(), (principal.name().to_owned(), tick, directory.charged_bytes(id) as u64))
         })
     });
@@ -68,8 +69,10 @@ proptest! {
             shared.owners.every_core().map(|core| Owner::new(core, Arc::clone(&shared), Arc::default())).collect();
         for (tick, (principal, session, bytes)) in (1..).zip(writes) {
             // Later principals have fewer sessions.
-            let (name, principal) = (format!("{principal}-{}", session >> principal), PRINCIPALS[principal]);
-            let (usage, own) = (shared.principals().usage_for_principal(principal), usize::from(shared.owners.owner_of(&name).0));
+            let name = format!("{principal}-{}", session >> principal);
+            let principal = PRINCIPALS[principal];
+            let usage = shared.principals().usage_for_principal(principal);
+            let own = usize::from(shared.owners.owner_of(&name).0);
             let data = "x".repeat(bytes);
             let members = format!(r#""type":"run.started","session":"{name}","seq":{tick},"x":"{data}""#);
             let before = list_sessions(&owners);

@@ -376,7 +376,8 @@ impl Owner {
     }
 
     fn change_interest(&mut self, from: CoreId, filter: &Filter, change: RefCountChange) {
-        let (core, owners) = (self.core, &self.shared.owners);
+        let core = self.core;
+        let owners = &self.shared.owners;
         if owners.cores() > 1 {
             self.interest.update_for_owner(filter, |session| owners.owner_of(session) == core, from, change);
         }

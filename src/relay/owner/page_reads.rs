@@ -63,7 +63,8 @@ impl Owner {
             listed = None;
             if query.until.is_none() {
                 self.raise_arrival_to_latest();
-                (query.until, request.progress.until) = (Some(self.arrival), self.arrival);
+                query.until = Some(self.arrival);
+                request.progress.until = self.arrival;
                 query.cached_after = query.cached_after.map(|_| self.directory.evicted_arrival());
             }
             if matches!(query.target, HistoryTarget::Questions(_)) {

@@ -116,7 +116,8 @@ impl SavedTimeline {
         let timeline = Arc::new(first.timeline.with_predecessors(processes.collect()));
         first.shared.take_ticks(usize::try_from(self.arrival).unwrap_or(0));
         for owner in owners {
-            (owner.arrival, owner.timeline) = (self.arrival, Arc::clone(&timeline));
+            owner.arrival = self.arrival;
+            owner.timeline = Arc::clone(&timeline);
             match &self.forgotten_by_owner {
                 Some(forgotten) => owner.directory.restore_forgotten(forgotten),
                 None => owner.directory.raise_forgotten_arrival(self.forgotten),
@@ -165,7 +166,8 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
     for (_, core, id) in sessions {
         let Some(directory) = directories.get(core) else { continue };
         let Some((name, buffer)) = directory.name_and_buffer(id) else { continue };
-        let (mut steps, mut previous) = (Vec::with_capacity(buffer.len()), 0);
+        let mut steps = Vec::with_capacity(buffer.len());
+        let mut previous = 0;
         directory.scan(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
             steps.push(stored.arrival - std::mem::replace(&mut previous, stored.arrival));
             true
@@ -254,7 +256,8 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
         let steps = head.member("arrivals").into_iter().flat_map(|steps| steps.elements());
         let steps: Option<Vec<u64>> = steps.map(|step| step.text.parse().ok().filter(|step| *step > 0)).collect();
         let steps = steps.ok_or_else(|| invalid_data(INVALID_ARRIVALS))?;
-        let (mut events, mut arrival) = (0, 0_u64);
+        let mut events = 0;
+        let mut arrival = 0_u64;
         while next_line(source, &mut line)? && !line.is_empty() {
             let event = parser.parse(&line).map_err(|_| invalid_data("a line in the snapshot is not a valid event"))?;
             let tick = shared.take_ticks(1);

@@ -74,7 +74,8 @@ fn replays_that_match_nothing_share_the_scan_budget() {
                 None => open -= 1,
             }
         }
-        let (least, most) = (served.iter().min().unwrap(), served.iter().max().unwrap());
+        let least = served.iter().min().unwrap();
+        let most = served.iter().max().unwrap();
         assert!(most - least <= 2 * BUDGETS.page_scan_bytes, "replays should be served in turn: {served:?}");
     }
     assert_eq!(open, 0);

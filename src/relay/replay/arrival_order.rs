@@ -29,12 +29,14 @@ impl PageReader<'_> {
         round: &mut ArrivalRound,
         joint: Option<&MultiOwnerRange>,
     ) -> StoreResult<PhaseStep> {
-        let (after, until) = (round.after, selection.last_wanted_arrival());
+        let after = round.after;
+        let until = selection.last_wanted_arrival();
         if after >= until {
             return Ok(PhaseStep::Finished);
         }
         round.has_begun = true;
-        let (point, mut merge) = (round.point.clone(), std::mem::take(&mut round.merge));
+        let point = round.point.clone();
+        let mut merge = std::mem::take(&mut round.merge);
         let by_owner = joint.map(|range| &range.after);
         let floor = ReadWatermarks { owners: selection.owners, lowest: after, by_owner, point: point.as_deref() };
         let mut visitor = RoundVisitor { reader: self, writer, round, floor, until, uncovered: None, end: None };
@@ -73,7 +75,8 @@ impl RoundVisitor<'_, '_> {
     /// Handles the losses that a scan cannot find. Memory's scan finds those of known sessions, a page at a time.
     fn check_losses(&mut self, selection: &EventSelection<'_>) -> StoreResult<()> {
         let PageReader { store, role, .. } = self.reader;
-        let (check, horizon) = (LossCheck { store, selection, floor: self.floor }, store.loss_watermarks());
+        let check = LossCheck { store, selection, floor: self.floor };
+        let horizon = store.loss_watermarks();
         let notices = self.writer.gap_notice_mode();
         if role == StoreRole::Cache {
             return check.highest_unattributed_loss()?.map_or(Ok(()), |_| Err(StoreUnavailable));

@@ -22,7 +22,8 @@ pub(super) fn has_gap_after_position(
     (name, facts): (&str, Option<&SessionMetadata>),
     seen: Position,
 ) -> StoreResult<bool> {
-    let (marks, horizon) = (facts.map(|facts| facts.marks).unwrap_or_default(), store.loss_watermarks());
+    let marks = facts.map(|facts| facts.marks).unwrap_or_default();
+    let horizon = store.loss_watermarks();
     if marks.may_have_gap_after(seen) {
         return Ok(true);
     }
@@ -104,7 +105,8 @@ impl<'a> LossCheck<'a> {
     /// know of: a gap notice must not depend on that name, or it would confirm a guess.
     fn named_sessions(&self) -> StoreResult<Option<NamedSessionMetadata<'a>>> {
         let Some(names) = self.selection.named_sessions(usize::MAX) else { return Ok(None) };
-        let (filter, mut named) = (self.selection.filter, Vec::with_capacity(names.len()));
+        let filter = self.selection.filter;
+        let mut named = Vec::with_capacity(names.len());
         for name in names {
             let facts = self.store.session_metadata(name)?;
             let agent = facts.map_or(0, |facts| facts.marks.agent());

@@ -115,7 +115,8 @@ impl HistoryReader<'_, '_> {
 
     /// Continues counting a session's matching events. Returns whether all have been examined.
     fn summarize_session(&mut self, name: &str, summary: &mut SessionSummary) -> StoreResult<bool> {
-        let (store, selection) = (self.store, self.selection);
+        let store = self.store;
+        let selection = self.selection;
         self.work.count_skipped_events(SESSION_COST);
         let known = match summary.after {
             None => store.summarize_session(name, selection)?,
@@ -141,7 +142,9 @@ impl HistoryReader<'_, '_> {
 
     /// Continues a page of one session's events. Returns whether it is finished.
     fn list_events(&mut self, listing: &mut EventListing) -> StoreResult<bool> {
-        let (store, selection, name) = (self.store, self.selection, Arc::clone(&listing.session));
+        let store = self.store;
+        let selection = self.selection;
+        let name = Arc::clone(&listing.session);
         // Only a store that has the whole session knows which agent began it, and so who else may know of it.
         let needs_only_position = self.limit == 0
             && (store.session_metadata(&name)?.is_none() || self.is_named_by_grants(listing, &Marks::default()));
@@ -190,7 +193,8 @@ impl HistoryReader<'_, '_> {
 
     /// Returns whether the client may know that a session exists, although no event of it is in the page.
     fn may_reveal_session(&mut self, listing: &EventListing, marks: &Marks) -> StoreResult<bool> {
-        let (filter, publish) = (self.selection.filter, listing.publish.as_ref());
+        let filter = self.selection.filter;
+        let publish = listing.publish.as_ref();
         let mut is_allowed = self.is_named_by_grants(listing, marks);
         if !is_allowed {
             let all = EventSelection { filter: &Filter::everything(), times: ANY_TIME, ..*self.selection };

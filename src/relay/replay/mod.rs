@@ -156,7 +156,8 @@ impl PageReader<'_> {
 fn begin_round(progress: &mut ReadProgress, newest: u64) {
     let mut next = ArrivalRound { after: progress.until, ..ArrivalRound::default() };
     if let ReplayPhase::Arrivals(round) = &mut progress.phase {
-        (next.point, next.reported) = (round.point.take(), round.reported);
+        next.point = round.point.take();
+        next.reported = round.reported;
     }
     progress.phase = ReplayPhase::Arrivals(Box::new(next));
     progress.until = progress.until.max(newest);

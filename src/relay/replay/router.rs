@@ -42,7 +42,8 @@ impl PageRouter<'_> {
     /// value then describes what memory has of the requested session.
     pub(crate) fn read(self, parser: &mut Parser, request: PageRequest) -> (ReadOutcome, Option<CachedSession>) {
         let progress = &request.progress;
-        let (source, is_joint) = (progress.source, progress.joint.is_some());
+        let source = progress.source;
+        let is_joint = progress.joint.is_some();
         let role = match source {
             _ if self.archive_disorder.is_none() => StoreRole::Only,
             PageSource::Memory if is_joint => StoreRole::Only,
@@ -50,7 +51,8 @@ impl PageRouter<'_> {
             _ => StoreRole::Cache,
         };
         // The source applies only to the first session of the page.
-        let (source, cached) = (Cell::new(source), Cell::new(None));
+        let source = Cell::new(source);
+        let cached = Cell::new(None);
         let may_serve = |name: &str, need| {
             let source = source.replace(PageSource::Any);
             if role == StoreRole::Only || source == PageSource::Memory {
@@ -116,7 +118,8 @@ impl PageRouter<'_> {
     /// Checks the cursor of a new subscription, so that a gap notice can precede its replay. Returns `None` if memory
     /// has everything that the consumer has missed.
     pub(crate) fn check_cursor(self, filter: &Filter, point: &ResumePoint) -> Option<PageItem> {
-        let (directory, owners) = (self.directory, &self.shared.owners);
+        let directory = self.directory;
+        let owners = &self.shared.owners;
         let (lowest, highest) = point.last_read_range(self.owner);
         // A cursor's only entry can be another owner's, and ahead of a batch that this owner is still storing.
         if highest > self.newest && owners.every_core().all(|owner| highest > self.shared.owner_status(owner).arrival())

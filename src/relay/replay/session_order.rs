@@ -36,7 +36,8 @@ impl PageReader<'_> {
                 return Ok(PhaseStep::EndPage);
             }
             asked.pop_front();
-            (*at, *source) = (None, PageSource::Any);
+            *at = None;
+            *source = PageSource::Any;
         }
         Ok(if asked.is_empty() { PhaseStep::Finished } else { PhaseStep::Continue })
     }
@@ -65,7 +66,8 @@ impl PageReader<'_> {
             if !self.read_session(writer, &selection, &ResumePosition { session: name.clone(), position: None }, at)? {
                 return Ok(PhaseStep::EndPage);
             }
-            (own.next, *at) = (None, None);
+            own.next = None;
+            *at = None;
         }
         match self.next_session(&mut own.walk, &selection)? {
             RecencyScanStep::Paused => return Ok(PhaseStep::EndPage),
@@ -109,7 +111,9 @@ impl PageReader<'_> {
         asked: &ResumePosition,
         at: &mut Option<SessionProgress>,
     ) -> StoreResult<bool> {
-        let (name, from, last) = (&*asked.session, asked.position, at.and_then(|at| at.last));
+        let name = &*asked.session;
+        let from = asked.position;
+        let last = at.and_then(|at| at.last);
         let reached = last.and_then(Key::placement).or(from);
         let facts = self.store.open_session(name, SessionRequirement::Events(reached))?;
         let seen = asked.last_seen_position().filter(|_| at.is_none());

@@ -37,7 +37,8 @@ impl CatchUpFixture {
     fn write(&mut self, name: &str) {
         self.arrival += 1;
         let position = Some(Position { epoch: 0, seq: self.arrival });
-        let (fingerprint, arrival) = (u128::from(self.arrival), self.arrival);
+        let fingerprint = u128::from(self.arrival);
+        let arrival = self.arrival;
         let event = NewEvent { raw: &EVENT, position, fingerprint, arrival, outline: Outline::NONE };
         self.directory.write(name, &event, arrival).unwrap();
     }
@@ -54,7 +55,8 @@ impl CatchUpFixture {
         let progress = self.progress.take().unwrap();
         let request = PageRequest { requester, filter, progress, memory: PageBuffers::default() };
         let mut parser = Parser::new(Fingerprinter::new());
-        let (shared, directory) = (&Shared::new(Limits::default(), 1, false), &self.directory);
+        let shared = &Shared::new(Limits::default(), 1, false);
+        let directory = &self.directory;
         let router = PageRouter { shared, owner: CoreId(0), directory, newest: self.arrival, archive_disorder: None };
         let ReadOutcome::Page(mut page) = router.read(&mut parser, request).0 else { panic!("no page was read") };
         self.progress = page.next.take();

@@ -294,7 +294,8 @@ impl Shared {
 
     /// Returns the core and tick of the session that the session limit must evict next.
     pub(crate) fn next_session_to_evict(&self) -> Option<(CoreId, u64)> {
-        let (table, capacity) = (self.principals(), self.limits.sessions_max);
+        let table = self.principals();
+        let capacity = self.limits.sessions_max;
         let heaviest = table.principal_to_evict_from(BufferLimit::Sessions, capacity, None);
         if let Some(heaviest) = &heaviest
             && let Some((core, tick)) = table.session_to_evict_instead(heaviest, BufferLimit::Sessions, capacity)

@@ -81,7 +81,8 @@ impl BackgroundThread<RelayMail> for SimulatedDisk {
 
 #[test]
 fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
-    let (mut random, limits) = (Random(1), Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() });
+    let mut random = Random(1);
+    let limits = Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() };
     let mut machine = simulated_relays(2, &limits, &mut random);
     let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     disk.borrow_mut().stall(u64::MAX);
@@ -132,7 +133,8 @@ fn clients_that_hang_up_cannot_queue_unlimited_work_for_a_stalled_disk() {
 
 #[test]
 fn an_agent_that_lags_while_its_command_is_stored_gets_the_command_once() {
-    let (mut random, limits) = (Random(1), Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() });
+    let mut random = Random(1);
+    let limits = Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() };
     let mut machine = simulated_relays(1, &limits, &mut random);
     let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     let envelope = r#""aep":"0.1","time":"2026-01-01T00:00:00Z","source":"x","agent":"a","session":"s""#;
@@ -156,7 +158,8 @@ fn an_agent_that_lags_while_its_command_is_stored_gets_the_command_once() {
         machine.socket(agent).unwrap().queued
     };
     // The agent stops reading. Events may use half of its queue, so the first fits and the second does not.
-    let (first, second) = (event(1, 31 << 10), event(2, 1 << 10));
+    let first = event(1, 31 << 10);
+    let second = event(2, 1 << 10);
     machine.socket(agent).unwrap().window = 0;
     machine.connect(0, publish_request(first.clone().into()));
     assert!(run(&mut machine) > first.len(), "the agent fell behind too early");

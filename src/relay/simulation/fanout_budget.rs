@@ -16,7 +16,8 @@ const SUBSCRIPTIONS: usize = 2 * Budgets::tiny().looks;
 const HELLO: &str = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"}}"#;
 
 fn event_json(number: usize) -> String {
-    let (session, seq) = (number % 3, number / 3);
+    let session = number % 3;
+    let seq = number / 3;
     format!(
         r#"{{"aep":"0.1","id":"e{number}","type":"progress.step","time":"2026-01-01T00:00:00Z","source":"x","agent":"a","session":"s{session}","seq":{seq}}}"#
     )
@@ -71,7 +72,8 @@ fn a_client_with_many_subscriptions_does_not_block_others() {
         let body = (0..EVENTS).map(event_json).collect::<Vec<_>>().join("\n").into_bytes();
         let publisher = machine.connect(cores - 1, publish_request(body));
 
-        let (mut to_many, mut to_one) = (Vec::new(), Vec::new());
+        let mut to_many = Vec::new();
+        let mut to_one = Vec::new();
         while to_one.len() < EVENTS {
             send_texts(&mut machine, bystander, [r#"{"type":"ping","t":1}"#.into()]);
             for core in 0..cores {

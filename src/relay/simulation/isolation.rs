@@ -38,10 +38,8 @@ fn principal(name: &str, filters: &[&str]) -> Arc<Principal> {
 
 /// Returns an event in a session of `name`, written by `author`.
 fn event_json(author: &str, name: &str, seq: usize) -> String {
-    let (session, kind) = (
-        seq % 2,
-        if seq % 7 == 6 { r#""control.cancel""#.to_owned() } else { format!(r#""progress.step","seq":{seq}"#) },
-    );
+    let session = seq % 2;
+    let kind = if seq % 7 == 6 { r#""control.cancel""#.to_owned() } else { format!(r#""progress.step","seq":{seq}"#) };
     let text = author.repeat(seq % 5 * 40);
     format!(
         r#"{{"aep":"0.1","id":"{author}-{seq}","type":{kind},"time":"2026-01-01T00:00:00Z","source":"x","agent":"{name}","team":"{name}","session":"{name}{session}","data":{{"text":"{text}"}}}}"#
@@ -60,10 +58,13 @@ fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
     let mut machine = simulated_relays(cores, &limits, &mut random);
     let positions = NAMES.map(|name| format!(r#"{{"session":"{name}0","seq":0}},{{"session":"{name}1","seq":0}}"#));
     let positions = format!("[{}]", positions.join(","));
-    let (mut clients, mut sockets) = (Vec::new(), [None; 3]);
+    let mut clients = Vec::new();
+    let mut sockets = [None; 3];
     for step in 0..300 {
-        let (own, core) = (random.index(3), random.index(cores));
-        let (name, by) = (NAMES[own], principal(NAMES[own], FILTERS[own]));
+        let own = random.index(3);
+        let core = random.index(cores);
+        let name = NAMES[own];
+        let by = principal(NAMES[own], FILTERS[own]);
         let target = if random.chance(1, 3) { random.pick(&NAMES) } else { name };
         let filter = random.pick(&["{}", r#"{"agent":"@"}"#, r#"{"session":"@0"}"#]).replace('@', target);
         let socket = *sockets[own].get_or_insert_with(|| {
@@ -155,7 +156,9 @@ fn equal_grants_share_a_class_and_other_grants_are_not_examined() {
         );
     }
     machine.run_until_idle(&mut random);
-    let (relay, text, mut found) = (&machine.cores[0].protocol, event_json("x", "n7-", 0), Vec::new());
+    let relay = &machine.cores[0].protocol;
+    let text = event_json("x", "n7-", 0);
+    let mut found = Vec::new();
     let classes = relay.reader.consumers().classes();
     classes.collect_candidates(
         &Parser::lenient(relay.shared.fingerprinter.clone()).parse(text.as_bytes()).unwrap(),

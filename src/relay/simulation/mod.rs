@@ -42,7 +42,8 @@ fn simulated_relays(cores: usize, limits: &Limits, random: &mut Random) -> SimEn
     shared.budgets = Budgets::tiny();
     shared.owners = Owners::with_keys(cores, (random.next(), random.next()));
     shared.instance = format!("{:x}", shared.owners.keys().0);
-    let (shared, metrics) = (Arc::new(shared), Metrics::new(cores));
+    let shared = Arc::new(shared);
+    let metrics = Metrics::new(cores);
     SimEngine::new(cores, limits, Relay::check_invariants, |core| {
         Relay::new(core, Arc::clone(&shared), metrics.core(usize::from(core.0)))
     })

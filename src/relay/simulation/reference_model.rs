@@ -270,7 +270,8 @@ impl World {
         let stands = |event: usize| self.sent[event].seq.is_some() && came(before, event) > 0;
         let last = of_session().filter(|(event, _)| stands(**event)).map(|(_, arrived)| arrived).max();
         of_session().any(|(event, arrived)| {
-            let (sent, copies) = (&self.sent[*event], came(&client.log, *event));
+            let sent = &self.sent[*event];
+            let copies = came(&client.log, *event);
             // For an event that was resent, the notice may refer to any of its copies.
             let again = sent.resent && (copies < arrivals.counts[event] || came(behind, *event) > 0);
             copies == 0 && Some(arrived) > last || again

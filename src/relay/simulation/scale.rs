@@ -44,9 +44,11 @@ impl ScaleWorld {
             remembered_bytes_max: consumers * BYTES_PER_CONSUMER,
             ..Limits::default()
         };
-        let (mut random, mut shared) = (Random(seed), Shared::new(limits.clone(), CORES, false));
+        let mut random = Random(seed);
+        let mut shared = Shared::new(limits.clone(), CORES, false);
         shared.owners = Owners::with_keys(CORES, (random.next(), random.next()));
-        let (shared, metrics) = (Arc::new(shared), Metrics::new(CORES));
+        let shared = Arc::new(shared);
+        let metrics = Metrics::new(CORES);
         let relay = |core| Relay::new(core, Arc::clone(&shared), metrics.core(usize::from(core.0)));
         Self { random, machine: SimEngine::new(CORES, &limits, |_| {}, relay), sessions, peak_bytes: 0 }
     }
@@ -102,7 +104,8 @@ impl ScaleWorld {
     }
 
     fn into_snapshot(self) -> Vec<u8> {
-        let ((sender, directories), mut saved) = (crossbeam_channel::unbounded(), Vec::new());
+        let (sender, directories) = crossbeam_channel::unbounded();
+        let mut saved = Vec::new();
         for mut core in self.machine.cores {
             core.protocol.owner_mut().set_snapshot_sender(sender.clone());
             core.protocol.on_end();
@@ -129,7 +132,8 @@ fn resume_after_a_restart(consumers: usize) -> [usize; 3] {
     let mut world = ScaleWorld::new(consumers, 1);
     let streams = world.connect(&vec!["now".to_owned(); consumers]);
     world.publish(0);
-    let (cursors, before) = (world.expect_event(&streams, 0), world.counted_bytes());
+    let cursors = world.expect_event(&streams, 0);
+    let before = world.counted_bytes();
     // The consumers never read this event, so each must get it from the snapshot.
     world.publish(1);
     let saved = world.into_snapshot();

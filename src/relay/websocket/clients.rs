@@ -129,8 +129,10 @@ impl WebSocketClients {
         let Some(party) = self.by_conn.get_mut(conn).filter(may_claim) else {
             return sessions.clear();
         };
-        let (limits, before) = (&self.shared.limits, party.claims.bytes());
-        let (max, bytes_max) = (limits.claims_per_connection_max, limits.connection_subscription_bytes_max());
+        let limits = &self.shared.limits;
+        let before = party.claims.bytes();
+        let max = limits.claims_per_connection_max;
+        let bytes_max = limits.connection_subscription_bytes_max();
         sessions.retain(|session| party.claims.restore(session, max, bytes_max));
         self.shared.update_reserved_bytes(&self.metrics, before, party.claims.bytes());
     }

@@ -107,7 +107,8 @@ impl ListPartBuilder {
                 return Self { grants: Some(inner.1), ..Self::new(from, inner.0, bytes_max) };
             }
         };
-        let (written, scratch) = (Vec::new(), Vec::new());
+        let written = Vec::new();
+        let scratch = Vec::new();
         Self {
             from,
             list,

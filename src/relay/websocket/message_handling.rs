@@ -185,7 +185,8 @@ impl Relay {
     }
 
     fn handle_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], principal: Option<&Principal>) -> Flow {
-        let (name, now_ms) = (principal.map(|principal| &*principal.name), unix_millis(out.time_of_day()));
+        let name = principal.map(|principal| &*principal.name);
+        let now_ms = unix_millis(out.time_of_day());
         match Hello::parse(text).map(|hello| hello.with_client_tag(name, now_ms)) {
             Ok(hello)
                 if self.affinity.move_to_owner_core(out, conn, self.home_core_for_reconnect(&hello), Some(text)) =>
@@ -270,7 +271,8 @@ impl Relay {
     ) -> Flow {
         let Some(party) = self.parties.get(conn) else { return Flow::Continue };
         let grants = principal.map(|principal| &ActivityGrants::for_principal(principal).read);
-        let (consumers, now) = (self.reader.consumers(), out.out().now());
+        let consumers = self.reader.consumers();
+        let now = out.out().now();
         let may_command =
             principal.is_none_or(|principal| !ActivityGrants::for_principal(principal).command.is_empty());
         let roster_grants = || principal.map(|principal| ActivityGrants::for_principal(principal).roster_grants());
@@ -370,7 +372,9 @@ impl Relay {
 /// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.
 fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>, allowed: bool) {
     let principal = principal.map_or("AEP_TOKEN", |principal| &principal.name);
-    let (command, session, id) = (excerpt(event.kind()), event.session().map(excerpt), excerpt(event.id()));
+    let command = excerpt(event.kind());
+    let session = event.session().map(excerpt);
+    let id = excerpt(event.id());
     if allowed {
         info!(target: AUDIT_TARGET, %conn, principal, command, session, id, allowed, "command received");
     } else {

@@ -59,7 +59,8 @@ impl Relay {
     pub(in crate::relay) fn restore_claims(&mut self, conn: ConnId, mut sessions: Vec<Arc<str>>) {
         let Some(hello) = self.parties.get(conn).and_then(|party| party.hello.as_ref()) else { return };
         if let Some(principal) = self.principals.get(conn) {
-            let (grants, agent) = (&ActivityGrants::for_principal(principal).publish, hello.agent_name());
+            let grants = &ActivityGrants::for_principal(principal).publish;
+            let agent = hello.agent_name();
             sessions.retain(|session| grants.may_reveal_session(session, agent.as_deref()));
         }
         self.parties.restore_claims(conn, &mut sessions);

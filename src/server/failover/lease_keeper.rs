@@ -93,7 +93,9 @@ impl LeaseKeeper {
         self.report_lease_held(grant, true);
         let term = Arc::new(LeaseTerm::new(self.terms, expires_at));
         let (in_use, users) = unbounded();
-        let (runner, own_grant, own_term) = (Arc::clone(&self.runner), grant.clone(), Arc::clone(&term));
+        let runner = Arc::clone(&self.runner);
+        let own_grant = grant.clone();
+        let own_term = Arc::clone(&term);
         if let Err(error) = spawn("store", move || runner.run(&own_grant, &own_term, &in_use)) {
             tracing::error!("cannot start the store thread: {error}");
         }
@@ -157,7 +159,8 @@ impl LeaseKeeper {
 
     /// Renews the lease once, and returns when to do so again.
     fn renew(&mut self, grant: &LeaseGrant, term: &LeaseTerm) -> Deadline {
-        let (sent_at, interval) = (self.runner.clock.now(), self.lease_duration() / RENEWALS);
+        let sent_at = self.runner.clock.now();
+        let interval = self.lease_duration() / RENEWALS;
         match self.lease.renew(grant, term.is_loaded()) {
             Ok(true) => {
                 term.extend(sent_at.after(self.lease_duration()));

@@ -61,7 +61,8 @@ fn open_lease(
     connect: fn(&mut StoreLease) -> Result<Vec<String>, SqlError>,
 ) -> Result<Option<(StoreLease, Vec<String>)>, String> {
     let Some(location) = lease_store(config) else { return Ok(None) };
-    let (settings, variable) = (&config.failover, location.variable);
+    let settings = &config.failover;
+    let variable = location.variable;
     let mut lease = StoreLease::new(location, settings.lease_time, settings.includes_devices)
         .map_err(|error| error.to_string())?
         .with_sessions(config.session_database().is_some());
@@ -145,10 +146,12 @@ impl Failover {
             Arc::clone(&shutdown.vitals),
         );
         let address = advertised_address(engine.address(), config.limits.tls);
-        let (config, metrics) = (config.clone(), metrics.clone());
+        let config = config.clone();
+        let metrics = metrics.clone();
         let runner =
             TermRunner { config, metrics, engine: engine.handle(), clock: engine.clock(), poster, sessions, devices };
-        let ((starting, started), (running, ended)) = (bounded::<()>(0), bounded::<()>(0));
+        let (starting, started) = bounded::<()>(0);
+        let (running, ended) = bounded::<()>(0);
         let keeper = LeaseKeeper::new(lease, address, Arc::new(runner), reporter, stop, starting);
         spawn("lease", move || {
             keeper.run();

@@ -33,7 +33,8 @@ impl LeaseReporter {
         if self.status.error.take().is_some() {
             info!(store = self.status.store, "the lease's database works again");
         }
-        (self.status.term, self.status.holder) = (state.term, state.address);
+        self.status.term = state.term;
+        self.status.holder = state.address;
         self.status.remaining_ms = whole_ms(state.remaining);
         self.is_loading = state.is_loading;
         self.publish();
@@ -53,7 +54,8 @@ impl LeaseReporter {
         if self.status.error.replace(error.to_string()).is_none() {
             warn!(store = self.status.store, "cannot take or renew the lease: {error}");
         }
-        (self.status.holder, self.status.remaining_ms) = (None, 0);
+        self.status.holder = None;
+        self.status.remaining_ms = 0;
         self.publish();
     }
 
@@ -70,13 +72,15 @@ impl LeaseReporter {
             "this relay lost the lease, disconnected the store's clients and is a standby"
         );
         self.metrics.lease_losses.increment();
-        (self.status.holder, self.status.remaining_ms) = (None, 0);
+        self.status.holder = None;
+        self.status.remaining_ms = 0;
         self.set_active(false);
     }
 
     pub(super) fn record_lease_released(&mut self) {
         info!(store = self.status.store, "this relay released the lease");
-        (self.status.holder, self.status.remaining_ms) = (None, 0);
+        self.status.holder = None;
+        self.status.remaining_ms = 0;
         self.set_active(false);
     }
 

@@ -63,7 +63,8 @@ impl RestoredRelay {
         let owners = Owners::with_keys(cores, (1, 2));
         let shared = Arc::new(Shared { owners, instance: "1".into(), ..Shared::new(limits.clone(), cores, false) });
         let owner = |core: CoreId| Owner::new(core, Arc::clone(&shared), Arc::default());
-        let (mut owners, claims) = (owners.every_core().map(owner).collect::<Vec<_>>(), LapsedClaims::default());
+        let mut owners = owners.every_core().map(owner).collect::<Vec<_>>();
+        let claims = LapsedClaims::default();
         let result = read(Cursor::new(file), &mut owners.iter_mut().collect::<Vec<_>>(), &claims).map(drop);
         let (sender, directories) = crossbeam_channel::bounded(cores);
         for mut owner in owners {

@@ -95,7 +95,8 @@ pub(super) fn remove_copies(path: &Path) {
 
 /// Starts a thread that deletes the old copies of the snapshot whenever a session is erased. It ends with the relays.
 pub(super) fn remove_copies_on_erasure(path: &Path, relays: &mut [Relay]) -> io::Result<JoinHandle<()>> {
-    let ((sender, erasures), path) = (bounded(1), path.to_owned());
+    let (sender, erasures) = bounded(1);
+    let path = path.to_owned();
     relays.iter_mut().for_each(|relay| relay.owner_mut().report_erasures_to(sender.clone()));
     spawn("snapshot", move || erasures.iter().for_each(|()| remove_copies(&path)))
 }
@@ -203,7 +204,8 @@ fn encode(out: impl Write, directories: &[Directory], claims: &LapsedClaims) -> 
     out.write_all(b"\n")?;
     let counts = snapshot::write(directories, &mut out)?;
     let ChecksumWriter { mut inner, sum } = out;
-    let (SnapshotCounts { sessions, events }, crc32) = (counts, sum.finalize());
+    let SnapshotCounts { sessions, events } = counts;
+    let crc32 = sum.finalize();
     writeln!(inner, "{{\"sessions\":{sessions},\"events\":{events},\"crc32\":\"{crc32:08x}\"}}")?;
     Ok(counts)
 }

@@ -184,7 +184,8 @@ impl Admin {
     /// Counts the dead letters of one session, then responds with a page of them.
     pub(crate) fn list_session_dead_letters(&mut self, conn: ConnId, session: &str, ask: ListRequest) {
         let ListRequest { tenant, after, limit, .. } = ask;
-        let (session, after) = (session.to_owned(), after.unwrap_or_default());
+        let session = session.to_owned();
+        let after = after.unwrap_or_default();
         let page = SessionDeadLetterQuery { session, tenant, after, limit, bytes_max: LIST_BYTES_MAX };
         let token = self.register_query(conn, DeadLetterQueryPurpose::SessionCount(page.clone()), None);
         self.store.query(self.core, token, StoreQuery::SessionLetterCount(page));

@@ -228,7 +228,8 @@ struct Envelope<'a> {
 
 impl<'a> Envelope<'a> {
     fn new(json: &'a str) -> Self {
-        let (texts, payload) = ([TextRange::default(); MEMBERS], TextRange::default());
+        let texts = [TextRange::default(); MEMBERS];
+        let payload = TextRange::default();
         Self {
             json,
             more: String::new(),
@@ -245,7 +246,8 @@ impl<'a> Envelope<'a> {
     /// Locates the known members. Rejects repeated names, and string members of another type.
     fn locate_members(&mut self, members: &[MemberSpan]) -> Result<(), SessionProtocolError> {
         let repeated = |name: &str| Err(invalid_envelope_error(format!("repeated member: {}", quote_input(name))));
-        let (mut seen, mut spec_version) = (0_u32, None);
+        let mut seen = 0_u32;
+        let mut spec_version = None;
         let mut others = HashSet::new();
         for (index, member) in members.iter().enumerate() {
             let written = TextRange { start: member.name_start, end: member.name_end }.slice(self.json);
@@ -351,7 +353,8 @@ impl<'a> Envelope<'a> {
             _ => return Ok((splice, None)),
         };
         let text = TextRange::from_member_value(posted).slice(self.json);
-        let (start, mut retry) = (self.end_offset(), None);
+        let start = self.end_offset();
+        let mut retry = None;
         for member in (Value { kind: posted.kind, text, start: posted.value_start as usize }).members() {
             let value = Some(member.value).filter(|value| value.kind != Kind::Null);
             let name = json::unescape(member.name);

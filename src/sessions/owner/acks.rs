@@ -19,7 +19,8 @@ const ENTRIES_PER_DELIVERY: usize = 64;
 /// Settles the event that an ack names, whatever its attempt. An ack that comes too late removes the dead letter.
 pub(super) fn acknowledge(desk: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>) {
     let Some(session) = desk.book.get_mut(of) else { return };
-    let (event, mut settled) = (target.event_id, session.deliveries.apply_ack(target));
+    let event = target.event_id;
+    let mut settled = session.deliveries.apply_ack(target);
     if settled.is_empty() && live_streams::begin_attempts_before_ack(session, target, at) {
         settled = session.deliveries.apply_ack(target);
     }
@@ -34,7 +35,9 @@ pub(super) fn acknowledge(desk: &mut OwnerState, at: Moment, of: SessionRef, tar
     }
     // The counter covers dead letters that are not written yet.
     if settled.is_empty() && (desk.ledger.has_dead_letters() || desk.metrics.session_dead_letters.value() > 0) {
-        let (name, tenant, event_id) = (session.name.clone(), session.tenant.clone(), event.to_owned());
+        let name = session.name.clone();
+        let tenant = session.tenant.clone();
+        let event_id = event.to_owned();
         if let Some(sequence) = target.sequence {
             desk.ledger.add_delivery_edit(DeliveryEdit::AcknowledgeDeadLetter {
                 session: name,
@@ -43,7 +46,8 @@ pub(super) fn acknowledge(desk: &mut OwnerState, at: Moment, of: SessionRef, tar
                 sequence,
             });
         } else {
-            let (session, tenant) = (name.to_string(), tenant.as_deref().map(str::to_owned));
+            let session = name.to_string();
+            let tenant = tenant.as_deref().map(str::to_owned);
             let edit = Edit::AcknowledgeDeadLetters { session, tenant, event_id };
             // Only `keep` guarantees that the edit is written after the dead letter, but its edits pile up while the
             // store fails.
@@ -117,12 +121,15 @@ pub(super) fn handle_nack(desk: &mut OwnerState, at: Moment, of: SessionRef, tar
     for (key, before) in refused {
         session.deliveries.record_ack_or_nack(&before, at.now);
         session.deliveries.record_attempt_outcome(&before, nack.retryable, at.now);
-        let (session, sequence, subscription) = (session.incarnation, key.sequence, key.subscription);
+        let session = session.incarnation;
+        let sequence = key.sequence;
+        let subscription = key.subscription;
         let attempts = before.attempts();
         let at_ms = before.last_attempt_ms().unwrap_or(unix_millis(at.time));
         let edit = Edit::Attempt { session, sequence, subscription, attempts, at_ms };
         desk.ledger.add_edit(edit, Some(LedgerEntry::Refused(of, key, before)));
-        let (at_ms, error) = (unix_millis(at.time), nack.error.to_string());
+        let at_ms = unix_millis(at.time);
+        let error = nack.error.to_string();
         let row = RejectionRow {
             session,
             sequence,

@@ -61,7 +61,8 @@ pub fn handle_admin_query(
 }
 
 fn list_deliveries(desk: &OwnerState, at: Moment, ask: &ListRequest) -> ListPart {
-    let (busy, tenant) = (desk.book.busy_sessions(), ask.tenant.as_deref());
+    let busy = desk.book.busy_sessions();
+    let tenant = ask.tenant.as_deref();
     let number = |start: usize| u64::from_str_radix(ask.after.as_ref()?.get(start..start + 16)?, 16).ok();
     let mut part = ListPart::with_total(busy.total(tenant) as u64);
     let sessions = busy.sessions().iter_from(tenant, number(0).zip(number(16)).unwrap_or_default());

@@ -101,7 +101,8 @@ fn fetch_stored_event(desk: &mut OwnerState, of: SessionRef, sequence: u64) -> R
     }
     session.fetched = FetchedEvents { is_coming: true, ..FetchedEvents::default() };
     let sequences = sequence..session.log.first().max(sequence + 1);
-    let (session, bytes_max) = (session.incarnation, FETCHED_BYTES);
+    let session = session.incarnation;
+    let bytes_max = FETCHED_BYTES;
     desk.ledger
         .query_store(DeliveryQuery::Events { session, sequences: sequences.clone(), bytes_max }, (of, sequences));
     Err(QueryInFlight)

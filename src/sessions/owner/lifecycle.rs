@@ -69,7 +69,9 @@ pub(super) fn open_with_version(
     }
     let opened = if let Some(&of) = dormant.first() {
         if let Some(session) = desk.book.get_mut(of) {
-            (session.last_client, session.last_traffic, session.stays_until) = (at.now, at.now, Deadline(0));
+            session.last_client = at.now;
+            session.last_traffic = at.now;
+            session.stays_until = Deadline(0);
             session.heartbeat = heartbeat.unwrap_or(session.heartbeat);
         }
         desk.book.reopen(of);
@@ -92,7 +94,8 @@ pub(super) fn set_version(desk: &mut OwnerState, at: Moment, of: SessionRef, ver
     if session.version == version {
         return false;
     }
-    (session.version, session.is_version_unsaved) = (version, true);
+    session.version = version;
+    session.is_version_unsaved = true;
     save_session(desk, of);
     announce_ready(desk, at, of);
     true
@@ -190,7 +193,8 @@ impl SessionEnding {
     ) -> Self {
         let open = desk.book.get(of).filter(|session| !session.is_local() && session.dormancy.is_none());
         if let Some(session) = open.filter(|session| session.reserved > 0) {
-            let (name, is_closed) = (session.name.to_string(), end == SessionEnd::Closed);
+            let name = session.name.to_string();
+            let is_closed = end == SessionEnd::Closed;
             let row = EndedSessionRow { name, is_closed, ended_at_ms: unix_millis(at.time) };
             desk.ledger.add_retried_edit(Edit::SaveEndedSession(row));
         }

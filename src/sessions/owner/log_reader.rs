@@ -110,7 +110,8 @@ impl LogReader {
     /// the end.
     fn choose_start_position(&mut self, desk: &mut OwnerState, at: Moment) {
         let Some(open) = desk.book.get(self.session) else { return };
-        let (first, next) = (open.oldest(), open.readable_end());
+        let first = open.oldest();
+        let next = open.readable_end();
         if open.stage == SessionStage::Opened {
             let is_trimmed = first > open.begins;
             self.place = LogPosition::beginning(first);
@@ -147,7 +148,8 @@ impl LogReader {
     /// ignore an id without data. Without a `newest` event, its own id gives the position.
     fn write_session_ready(&mut self, desk: &mut OwnerState, at: Moment, newest: Option<&str>) {
         let Some(open) = desk.book.get(self.session) else { return };
-        let (name, heartbeat) = (Arc::clone(&open.name), open.heartbeat);
+        let name = Arc::clone(&open.name);
+        let heartbeat = open.heartbeat;
         let payload = relay_events::versioned_capabilities_payload(
             open.version,
             &name,

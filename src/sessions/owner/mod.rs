@@ -285,7 +285,8 @@ impl SessionOwner {
 
     /// Sends a stream its next page, or makes it wait until a database read completes.
     fn send_next_page(&mut self, at: Moment, sent: &mut Outbound, mut reader: LogReader) {
-        let (session, (core, conn)) = (reader.session(), reader.conn());
+        let session = reader.session();
+        let (core, conn) = reader.conn();
         if !self.desk.book.get(session).is_some_and(|open| open.viewers.has(core, conn)) {
             return;
         }

@@ -84,10 +84,12 @@ impl SessionOwner {
     ) {
         let Some(session) = self.desk.book.get_mut(of) else { return };
         if !part.events.is_empty() {
-            (session.last_client, session.last_traffic) = (at.now, at.now);
+            session.last_client = at.now;
+            session.last_traffic = at.now;
         }
         let tenant = session.tenant.clone();
-        let (origin, mut may_batch) = (Origin { session: Some(of), tenant: tenant.clone(), is_logged: true }, true);
+        let origin = Origin { session: Some(of), tenant: tenant.clone(), is_logged: true };
+        let mut may_batch = true;
         while self.desk.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
             if let Some(count) = self.start_batch(at, &part.events, &origin, &mut may_batch) {
                 part.outcome.accepted += count as u32;
@@ -95,7 +97,8 @@ impl SessionOwner {
                 continue;
             }
             let Some((index, event)) = part.events.pop_front() else { break };
-            let (before, ending) = (self.desk.ledger.edit_count(), self.endings.len());
+            let before = self.desk.ledger.edit_count();
+            let ending = self.endings.len();
             match self.handle_posted_event(at, sent, of, &tenant, &event) {
                 Err(fault) => part.outcome.rejected.push((index, fault)),
                 Ok(()) => {

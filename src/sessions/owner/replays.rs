@@ -67,7 +67,8 @@ impl LogReplay {
     /// Creates a replay of the sequences between `after` and `end`, both exclusive.
     #[must_use]
     pub fn new(session: SessionRef, subscription: u32, cause: Arc<SessionEvent>, after: u64, end: u64) -> Self {
-        let (next, undrained) = (after + 1, CoreMask::NONE);
+        let next = after + 1;
+        let undrained = CoreMask::NONE;
         Self {
             session,
             subscription,
@@ -116,7 +117,8 @@ impl LogReplay {
             return ReplayProgress::Waits;
         }
         // Below the start of the log, the database may still have events that are pending.
-        let (sequence, oldest) = (self.next, session.oldest());
+        let sequence = self.next;
+        let oldest = session.oldest();
         if !self.is_start_checked {
             let Some(is_skipped) = history::is_sequence_skipped(desk, at, self.session, self.after) else {
                 return ReplayProgress::Waits;
@@ -157,7 +159,8 @@ impl LogReplay {
 
     /// Delivers an event again if the subscription matches it. A delivery that is still pending keeps its attempts.
     fn replay_event(&mut self, desk: &mut OwnerState, at: Moment, key: PendingKey, logged: &LoggedEvent) {
-        let (sequence, event) = (key.sequence, &logged.event);
+        let sequence = key.sequence;
+        let event = &logged.event;
         let Some(session) = desk.book.get_mut(self.session) else { return };
         let subscription = session.subscriptions.get_mut(&self.subscription);
         let Some(subscription) = subscription.filter(|known| known.filter.matches(&subject(event))) else { return };
@@ -199,7 +202,8 @@ impl LogReplay {
 
     fn finish(&self, desk: &mut OwnerState, at: Moment) {
         let Some(session) = desk.book.get(self.session) else { return };
-        let (from, to) = (session.cursor(self.after), session.cursor(self.last));
+        let from = session.cursor(self.after);
+        let to = session.cursor(self.last);
         let earliest = self.gap.map(|sequence| session.cursor(sequence));
         let payload = relay_events::replayed_payload_with_gap(&from, &to, self.replayed, earliest.as_deref());
         routing::queue_relay_event(desk, at, self.session, "event.replayed", Some(&self.cause), &payload);

@@ -79,7 +79,8 @@ impl SessionOwner {
         let name = Arc::clone(&session.name);
         let mut notices = Vec::new();
         for (number, subscription) in session.subscriptions.iter().filter(|(_, one)| !one.is_over) {
-            let (id, pending) = (&subscription.id, session.deliveries.count(*number));
+            let id = &subscription.id;
+            let pending = session.deliveries.count(*number);
             warn!(
                 "subscription {id} of session {name:?} expired: {why}; {pending} pending deliveries become dead letters"
             );

@@ -109,7 +109,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(16))]
         #[test]
         fn behaves_like_a_btree_map(steps in prop::collection::vec((0..400u16, 0..3u8), 1..1500)) {
-            let (mut map, mut model) = (DenseMap::default(), BTreeMap::new());
+            let mut map = DenseMap::default();
+            let mut model = BTreeMap::new();
             for (key, value) in steps {
                 prop_assert_eq!(map.get(key), model.get(&key));
                 if value == 0 {

@@ -88,7 +88,9 @@ impl Deliveries {
             Some((AT_ONCE, None)) | None => {}
             Some(_) => _ = self.fleet.removals.remove(&id),
         }
-        (worker.last_active, worker.missed, worker.has_missed_several) = (Some(now), None, false);
+        worker.last_active = Some(now);
+        worker.missed = None;
+        worker.has_missed_several = false;
     }
 
     /// Records a worker's ack or nack. Only a retryable nack is a failure: any other blames the task.
@@ -186,10 +188,13 @@ impl Deliveries {
             }
             return Vec::new();
         };
-        (worker.missed, worker.has_missed_several) = (None, false);
+        worker.missed = None;
+        worker.has_missed_several = false;
         if resumed.is_none() {
-            (worker.crashes, worker.failed_at) = (worker.crashes.saturating_add(was_busy.into()), Some(now));
-            (worker.probation_ends, worker.first_reported) = (None, None);
+            worker.crashes = worker.crashes.saturating_add(was_busy.into());
+            worker.failed_at = Some(now);
+            worker.probation_ends = None;
+            worker.first_reported = None;
         }
         let mut lost = Vec::new();
         for (_, key) in leases {
@@ -223,10 +228,12 @@ impl Deliveries {
                 entry.fail(Nack { error: WORKER_FAILED.into(), retryable: true }, now);
                 entry.is_suspect = true;
             } else {
-                (entry.lease, entry.is_interrupted) = (QueueLease::Ended, true);
+                entry.lease = QueueLease::Ended;
+                entry.is_interrupted = true;
             }
             if !entry.is_last_attempt() {
-                (entry.fails_at, entry.order) = (NEVER, order);
+                entry.fails_at = NEVER;
+                entry.order = order;
             }
         });
     }

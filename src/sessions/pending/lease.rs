@@ -67,7 +67,8 @@ impl Pending {
     /// Marks the last attempt as interrupted by a restart. The delivery waits for a stream and uses no attempt.
     pub(crate) const fn interrupted_by_restart(mut self) -> Self {
         if self.attempts > 0 {
-            (self.is_interrupted, self.fails_at) = (true, NEVER);
+            self.is_interrupted = true;
+            self.fails_at = NEVER;
         }
         self
     }
@@ -127,7 +128,8 @@ impl Deliveries {
         self.fleet.removals.insert(worker, (AT_ONCE, None));
         let order = self.progress.next_send_order();
         self.update_entry(key, |entry| {
-            (entry.lease, entry.order) = (QueueLease::Held, order);
+            entry.lease = QueueLease::Held;
+            entry.order = order;
             entry.fails_at = now.after(entry.policy().ack_timeout());
         });
         self.assign_worker(key, worker, true);
@@ -170,7 +172,8 @@ impl Deliveries {
             let named = self.tasks.iter_from((hash, 0, 0)).take_while(|(task, ())| task.0 == hash).take(SAME_ID_MAX);
             keys.extend(named.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription }));
         }
-        let (mut examined, mut is_held) = (keys.len(), false);
+        let mut examined = keys.len();
+        let mut is_held = false;
         let is_unambiguous = keys.iter().all(|key| key.sequence == keys[0].sequence);
         let mut earliest = BTreeMap::new();
         for key in keys {

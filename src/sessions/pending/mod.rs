@@ -235,7 +235,8 @@ impl Pending {
     }
 
     fn fail(&mut self, why: Nack, now: Now) {
-        (self.fails_at, self.is_interrupted) = (Deadline(now.0), false);
+        self.fails_at = Deadline(now.0);
+        self.is_interrupted = false;
         self.terms = RetryTerms::new(self.policy(), Some(why));
         if self.is_leased() {
             self.lease = QueueLease::Ended;
@@ -416,7 +417,8 @@ impl Deliveries {
                     entry.attempts = entry.attempts.saturating_add(1);
                 }
                 if is_queued {
-                    (entry.lease, entry.worker) = (QueueLease::Held, None);
+                    entry.lease = QueueLease::Held;
+                    entry.worker = None;
                 }
                 entry.last_attempt = PackedTime::new(wall_ms);
                 entry.fails_at = now.after(entry.policy().ack_timeout());

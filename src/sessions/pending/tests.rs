@@ -117,11 +117,9 @@ fn nack_fails_only_the_attempt_in_flight() {
 
 #[test]
 fn a_non_retryable_nack_dead_letters_at_once_in_every_state() {
-    let (waiting, in_flight, in_back_off) = (
-        Deliveries::default(),
-        deliveries_with_first_attempt(pending_entry("a")),
-        deliveries_with_first_attempt(pending_entry("a")),
-    );
+    let waiting = Deliveries::default();
+    let in_flight = deliveries_with_first_attempt(pending_entry("a"));
+    let in_back_off = deliveries_with_first_attempt(pending_entry("a"));
     for (mut deliveries, now) in [(waiting, 20), (in_flight, 20), (in_back_off, 120)] {
         if deliveries.is_empty() {
             deliveries.track(key(1, 7), pending_entry("a"));
@@ -490,7 +488,8 @@ impl ModelComparison {
             }
             Step::Undo => self.roll_back(),
             Step::Remove(key) => {
-                let (real, model) = (self.real.remove(key), self.model.remove_matching(|entry| entry.key == key));
+                let real = self.real.remove(key);
+                let model = self.model.remove_matching(|entry| entry.key == key);
                 assert_eq!(real.is_some(), !model.is_empty());
             }
             Step::End(subscription) => {

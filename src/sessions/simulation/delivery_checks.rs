@@ -125,7 +125,8 @@ impl World {
 
     /// Checks that every redriven dead letter was acknowledged or became a dead letter again.
     pub(super) fn check_redrive_outcomes(&self) {
-        let (mut held, mut dropped) = (BTreeMap::new(), BTreeSet::new());
+        let mut held = BTreeMap::new();
+        let mut dropped = BTreeSet::new();
         for edit in self.store.edits() {
             match edit {
                 Edit::SaveDeadLetter(row) => {
@@ -211,7 +212,8 @@ impl World {
             .map(|reply| event_index_from_id(&reply.event).unwrap_or(NOTICE))
             .collect();
         let mut all: BTreeMap<DeliveryKey, Attempts> = BTreeMap::new();
-        let (mut subscriptions, mut shared) = (BTreeMap::new(), BTreeSet::new());
+        let mut subscriptions = BTreeMap::new();
+        let mut shared = BTreeSet::new();
         for edit in self.store.edits() {
             match edit {
                 Edit::SaveSubscription(row) => {

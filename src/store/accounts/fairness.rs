@@ -95,7 +95,8 @@ impl<T> FairQueue<T> {
     fn remove(&mut self, tenant: Uuid, index: usize, next_turn: u64) -> Option<T> {
         let mut queue = self.take_tenant_queue(tenant)?;
         let (item, weight) = queue.items.remove(index)?;
-        (queue.weight, queue.turn) = (queue.weight - weight, next_turn);
+        queue.weight -= weight;
+        queue.turn = next_turn;
         self.insert_tenant_queue(tenant, queue);
         Some(item)
     }

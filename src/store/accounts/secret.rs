@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn secrets_are_random_and_debug_output_hides_the_hash() {
-        let (one, other) = (generate().unwrap(), generate().unwrap());
+        let one = generate().unwrap();
+        let other = generate().unwrap();
         assert!(
             one != other && one.len() == 43 && one.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
         );

@@ -65,7 +65,8 @@ impl Database {
         let holders = self.dead_letter_counts_by_tenant(wanted)?;
         let tenant = holders.first().and_then(|(tenant, _)| tenant.as_deref());
         let count = i64::try_from(*limit).unwrap_or(i64::MAX).saturating_add(1);
-        let (of_one, of_several) = (params![session, after, tenant], params![session, after, count]);
+        let of_one = params![session, after, tenant];
+        let of_several = params![session, after, count];
         let (rows, more) = match holders.len() {
             0 => (Vec::new(), false),
             1 => read("SELECT * FROM dead_letter WHERE session = ?1 AND id > ?2 AND tenant IS ?3 ORDER BY id", of_one)?,

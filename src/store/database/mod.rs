@@ -239,7 +239,8 @@ impl Database {
 
     fn save_subscription(&self, row: &SubscriptionRow) -> Result<()> {
         let SubscriptionRow { number, id, source, filter, mode, .. } = row;
-        let (created, last) = (to_signed(row.created_at_ms), to_signed(row.last_sequence));
+        let created = to_signed(row.created_at_ms);
+        let last = to_signed(row.last_sequence);
         self.execute(
             "INSERT OR REPLACE INTO subscription VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
             params![to_signed(row.session), number, id, source, filter, mode, created, last],
@@ -247,7 +248,8 @@ impl Database {
     }
 
     fn save_event(&self, row: &EventRow) -> Result<()> {
-        let (arrived, expires) = (to_signed(row.arrived_at_ms), row.expires_at_ms.map(to_signed));
+        let arrived = to_signed(row.arrived_at_ms);
+        let expires = row.expires_at_ms.map(to_signed);
         let split = SPLIT_BYTES.contains(&row.posted.len()).then(|| std::str::from_utf8(&row.posted).ok()).flatten();
         let (head, tail) =
             row.posted.split_at(split.map_or(row.posted.len(), |text| text.floor_char_boundary(HEAD_BYTES)));
@@ -320,7 +322,8 @@ impl Database {
 
     fn save_dead_letter(&mut self, row: &DeadLetterRow) -> Result<()> {
         let DeadLetterRow { id, session, tenant, subscription_id, event_id, payload, .. } = row;
-        let (incarnation, created) = (to_signed(row.incarnation), to_signed(row.created_at_ms));
+        let incarnation = to_signed(row.incarnation);
+        let created = to_signed(row.created_at_ms);
         let added = self.execute_counting_rows(
             "INSERT OR IGNORE INTO dead_letter VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
             params![id, session, tenant, incarnation, subscription_id, event_id, created, ValueRef::Text(payload)],
@@ -438,7 +441,8 @@ impl Database {
     ) -> Result<(Vec<T>, bool)> {
         let mut statement = self.connection.prepare_cached(query)?;
         let mut found = statement.query(values)?;
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while let Some(row) = found.next()? {
             if rows.len() == limit {
                 return Ok((rows, true));

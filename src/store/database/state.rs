@@ -36,7 +36,9 @@ impl Database {
     /// Loads the newest rows of recent events, until they hold at least `most` events.
     fn load_recent_events(&self, most: usize) -> Result<Vec<RecentEventsRow>> {
         let mut statement = self.connection.prepare("SELECT * FROM recent_events ORDER BY id DESC")?;
-        let (mut found, mut rows, mut events) = (statement.query([])?, Vec::new(), 0);
+        let mut found = statement.query([])?;
+        let mut rows = Vec::new();
+        let mut events = 0;
         while events < most
             && let Some(row) = found.next()?
         {

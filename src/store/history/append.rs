@@ -28,7 +28,8 @@ impl HistoryDatabase {
         else {
             unreachable!("the session and the segment have just been opened");
         };
-        let (session, is_sequenced) = (open.session(), event.position.is_some());
+        let session = open.session();
+        let is_sequenced = event.position.is_some();
         let placement @ (epoch, seq) = event.position.unwrap_or(session.highest);
         let IncomingEvent { identity, time_ms, outline, json, .. } = *event;
         let label = self.labels.intern(event.label);
@@ -59,7 +60,8 @@ impl HistoryDatabase {
             self.bounds.disordered = arrival;
         }
         let is_full = open.is_full();
-        (self.bounds.last, self.last_stored) = (arrival, arrival);
+        self.bounds.last = arrival;
+        self.last_stored = arrival;
         self.segment_bytes += ROW_BYTES + json.len() as u64;
         self.unchecked_bytes += ROW_BYTES + json.len() as u64;
         if event.is_question {

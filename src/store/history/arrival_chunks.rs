@@ -89,7 +89,8 @@ impl HistoryDatabase {
     }
 
     fn put_chunk(&self, ArrivalChunk { after, digest, entries }: &ArrivalChunk) -> rusqlite::Result<()> {
-        let (mut writer, mut previous) = (BlobWriter::default(), ChunkEntry::missing(*after));
+        let mut writer = BlobWriter::default();
+        let mut previous = ChunkEntry::missing(*after);
         for entry in entries {
             writer.write_varint(entry.arrival - previous.arrival);
             writer.write_delta(entry.session.cast_signed(), previous.session.cast_signed());
@@ -230,7 +231,8 @@ impl HistoryDatabase {
 }
 
 fn unpack(blob: &[u8], after: u64) -> Option<Vec<ChunkEntry>> {
-    let (mut reader, mut entry) = (BlobReader::new(blob, after)?, ChunkEntry::missing(after));
+    let mut reader = BlobReader::new(blob, after)?;
+    let mut entry = ChunkEntry::missing(after);
     let mut entries = Vec::with_capacity(CHUNK_EVENTS);
     while !reader.remaining().is_empty() {
         entry = ChunkEntry {

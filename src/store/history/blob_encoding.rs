@@ -63,7 +63,8 @@ impl<'a> BlobReader<'a> {
     }
 
     pub(super) fn read_varint(&mut self) -> Option<u64> {
-        let (mut number, mut shift) = (0, 0);
+        let mut number = 0;
+        let mut shift = 0;
         loop {
             let byte = *self.0.split_off_first()?;
             number |= u64::from(byte & 0x7f).checked_shl(shift)?;

@@ -59,7 +59,8 @@ impl HistoryDatabase {
         visit: &mut ScanVisitor<'_>,
     ) -> rusqlite::Result<bool> {
         let matcher = self.matcher(query, None);
-        let (mut untils, mut is_finished) = (HashMap::new(), false);
+        let mut untils = HashMap::new();
+        let mut is_finished = false;
         self.visit_chunks(after, &matcher, &mut |entries, end| {
             let mut cost = if entries.is_empty() { 1 } else { DECODING_COST };
             for entry in entries.iter().filter(|entry| entry.arrival <= until && matcher.may_match_label(entry.label)) {
@@ -115,7 +116,8 @@ impl HistoryDatabase {
         let mut heap: BinaryHeap<_> =
             (0..sessions.len()).map(|index| Reverse((queues[index].1, true, index))).collect();
         while let Some(Reverse((arrival, _, index))) = heap.pop() {
-            let (session, (places, end)) = (&sessions[index], &mut queues[index]);
+            let session = &sessions[index];
+            let (places, end) = &mut queues[index];
             let continues = match places.pop() {
                 Some(place) => {
                     self.read_event(session, place, |text| visit(ScannedEvent::Wanted(&session.name, place, text)))?

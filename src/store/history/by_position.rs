@@ -114,7 +114,8 @@ impl HistoryDatabase {
         }
         let count_in =
             |places: &[IndexEntry]| places.iter().filter(|place| matcher.may_match_entry(place)).count() as u64;
-        let (mut count, mut cost) = (count_in(self.unindexed_entries(session)), 0);
+        let mut count = count_in(self.unindexed_entries(session));
+        let mut cost = 0;
         let is_finished = self.visit_blocks(session.id, ScanOrder::After(None), &mut |block| {
             let known = matcher.count_from_digest(&block.digest);
             cost += if known.is_some() { 1 } else { DECODING_COST };

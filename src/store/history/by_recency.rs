@@ -81,7 +81,8 @@ impl HistoryDatabase {
         query: &dyn IndexQuery,
     ) -> HistoryResult<(RankedNames, Option<u64>)> {
         let ranked = |session: &StoredSession| (session.last_arrival(), Arc::clone(&session.name));
-        let (mut found, mut reached) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut reached = None;
         let selected = self.selected_sessions(query)?;
         if selected.is_none() {
             let range = (self.bounds.removed + 1, before.saturating_sub(1));
@@ -92,7 +93,8 @@ impl HistoryDatabase {
                 Ok(found.len() < count)
             })?;
         }
-        let (ranks, matcher) = (reached.unwrap_or(0)..before, self.matcher(query, None));
+        let ranks = reached.unwrap_or(0)..before;
+        let matcher = self.matcher(query, None);
         let mut others = self.selected_or_unindexed_sessions(selected.as_deref());
         others.retain(|session| ranks.contains(&session.last_arrival()) && matcher.may_match_digest(&session.digest));
         others.sort_unstable_by_key(|session| Reverse(session.last_arrival()));
@@ -114,7 +116,8 @@ impl HistoryDatabase {
         found: &mut RankedNames,
         query: &dyn IndexQuery,
     ) -> HistoryResult<Option<OldestSessionsSearch>> {
-        let (after, last) = (after.max(self.bounds.removed), self.bounds.last);
+        let after = after.max(self.bounds.removed);
+        let last = self.bounds.last;
         let add = |found: &mut RankedNames, session: &StoredSession| {
             let rank = self.last_arrival_until(session, query.arrival_limit(&session.name).unwrap_or(0))?;
             found.extend((rank > after).then(|| (rank, Arc::clone(&session.name))));
@@ -128,7 +131,8 @@ impl HistoryDatabase {
                     .first()
                     .is_some_and(|first| Some(first.arrival) <= query.arrival_limit(&session.name))
             };
-            let (selected, matcher) = (self.selected_sessions(query)?, self.matcher(query, None));
+            let selected = self.selected_sessions(query)?;
+            let matcher = self.matcher(query, None);
             for session in self.selected_or_unindexed_sessions(selected.as_deref()) {
                 let is_candidate = session.last_arrival() > after && matcher.may_match_digest(&session.digest);
                 if is_candidate && (selected.is_some() || is_ahead(session)) {
@@ -179,13 +183,16 @@ impl HistoryDatabase {
         let order = if is_descending { "DESC" } else { "ASC" };
         let zones = format!("SELECT number, digest FROM zone WHERE number BETWEEN ?1 AND ?2 ORDER BY number {order}");
         let rows = format!("{} {order}", select_sessions!("last_arrival BETWEEN ?1 AND ?2 ORDER BY last_arrival"));
-        let (mut zones, mut rows) = (self.connection.prepare_cached(&zones)?, self.connection.prepare_cached(&rows)?);
+        let mut zones = self.connection.prepare_cached(&zones)?;
+        let mut rows = self.connection.prepare_cached(&rows)?;
         let mut zones = zones.query([low, high].map(|arrival| clamp_to_i64(arrival / ZONE_ARRIVALS)))?;
-        let (matcher, mut cost) = (self.matcher(query, None), 0);
+        let matcher = self.matcher(query, None);
+        let mut cost = 0;
         while let Some(zone) = zones.next()? {
             let number = read_u64_column(zone, 0)?;
             let start = number * ZONE_ARRIVALS;
-            let (first, last) = (start.max(low), (start + (ZONE_ARRIVALS - 1)).min(high));
+            let first = start.max(low);
+            let last = (start + (ZONE_ARRIVALS - 1)).min(high);
             if matcher.may_match_digest(&zone_digest(blob_column(zone, 1), number)) {
                 let mut rows = rows.query([first, last].map(clamp_to_i64))?;
                 while let Some(row) = rows.next()? {

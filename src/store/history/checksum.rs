@@ -60,8 +60,9 @@ impl<'a> SegmentRow<'a> {
 
     /// Returns `None` if the row's head is damaged.
     pub(super) fn from_row(row: &'a Row<'_>) -> Option<Self> {
-        let (place, session, distance) =
-            (IndexEntry::from_row(row).ok()?, read_u64_column(row, 6).ok()?, read_u64_column(row, 7).ok()?);
+        let place = IndexEntry::from_row(row).ok()?;
+        let session = read_u64_column(row, 6).ok()?;
+        let distance = read_u64_column(row, 7).ok()?;
         let place = IndexEntry { label: row.get(11).ok()?, ..place };
         let head = SegmentRowHead { session, place, distance, outline: row.get(12).ok()? };
         (row.get::<_, i16>(8).ok()? == head.checksum()).then(|| Self {

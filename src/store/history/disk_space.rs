@@ -15,7 +15,8 @@ impl HistoryDatabase {
     /// Returns whether `bytes` of events can be written without using the space that removals need.
     fn has_disk_space(&self, bytes: u64) -> bool {
         let Some(free) = self.directory.free_bytes() else { return true };
-        let (log, file) = (self.directory.file_bytes(LOG_FILE), self.directory.file_bytes(HISTORY_FILE));
+        let log = self.directory.file_bytes(LOG_FILE);
+        let file = self.directory.file_bytes(HISTORY_FILE);
         // Dropping a segment logs all of its pages, which can be half empty.
         let removal = (2 * self.limits.segment_bytes() + STEP_BYTES).min(file + log + bytes);
         free >= log + 2 * bytes + removal + COMMIT_BYTES

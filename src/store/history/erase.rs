@@ -59,7 +59,8 @@ impl HistoryDatabase {
                 Ok(())
             })?;
             self.cache.get_mut().clear();
-            (self.has_remains, self.has_remains_in_log) = (false, true);
+            self.has_remains = false;
+            self.has_remains_in_log = true;
         }
         let is_repeated = self.half_erased.extract_if(.., |other| **other == *name).count() > 0;
         Ok(is_repeated || session.is_some_and(|session| session.has_events()))
@@ -171,7 +172,9 @@ impl HistoryDatabase {
         block: &IndexBlock,
     ) -> rusqlite::Result<RemovedAmount> {
         let mut places = self.take_block(erasure.session, block)?;
-        let (mut amount, mut other_bytes, mut previous) = (RemovedAmount::default(), 0, 0);
+        let mut amount = RemovedAmount::default();
+        let mut other_bytes = 0;
+        let mut previous = 0;
         while amount.bytes + other_bytes < STEP_BYTES
             && let Some(place) = places.pop()
         {
@@ -179,7 +182,8 @@ impl HistoryDatabase {
             let mut found = 1;
             if place.arrival > self.bounds.removed {
                 let own = self.overwrite_event(erasure.session, place.arrival, Some(place.identity))?;
-                (amount, found) = (amount + own, own.events);
+                amount = amount + own;
+                found = own.events;
                 // The rows of other sessions on the same page are written too.
                 let between = place.arrival.abs_diff(previous).saturating_sub(1);
                 other_bytes += PAGE_BYTES.min(between.saturating_mul(own.bytes));

@@ -194,7 +194,8 @@ impl HistoryDatabase {
 
     /// Puts the copy in the place of a segment, and removes from the indexes what the copy lacks.
     fn replace_segment(&mut self, segment: u64, merged_into: Option<u64>) -> rusqlite::Result<()> {
-        let (end, mut lost) = (self.segment_end(segment), HashMap::new());
+        let end = self.segment_end(segment);
+        let mut lost = HashMap::new();
         self.retain_in_chunks(segment, end, &mut |database, entry| {
             let until = match lost.entry(entry.session) {
                 Entry::Occupied(known) => *known.get(),
@@ -231,7 +232,8 @@ impl HistoryDatabase {
              DELETE FROM thinning;"
         ))?;
         self.cache.get_mut().clear();
-        (self.thinning, self.has_new_shares) = (Some(ThinningStage::Emptying), true);
+        self.thinning = Some(ThinningStage::Emptying);
+        self.has_new_shares = true;
         Ok(())
     }
 

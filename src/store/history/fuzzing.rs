@@ -69,7 +69,8 @@ impl FuzzedHistory {
             [b'a', session, position, ref json @ ..] if !json.is_empty() => {
                 let seq = if position == u8::MAX { i64::MAX } else { i64::from(position % 64) };
                 let position = (position != b'-').then_some((i64::from(position / 64), seq));
-                let (session, identity) = (name(session), self.appended.len() as i64);
+                let session = name(session);
+                let identity = self.appended.len() as i64;
                 let event = IncomingEvent {
                     session,
                     agent: 1,
@@ -112,7 +113,8 @@ impl FuzzedHistory {
         self.check()?;
         let segments = self.database.segments.keys().map(|first| format!("event_{first}"));
         let tables: Vec<_> = segments.chain(TABLES.map(String::from)).collect();
-        let (table, was_damaged) = (&tables[table % tables.len()], std::mem::replace(&mut self.is_damaged, true));
+        let table = &tables[table % tables.len()];
+        let was_damaged = std::mem::replace(&mut self.is_damaged, true);
         damage_row(&self.database.connection, table, row, column, bit)?;
         self.database.cache.get_mut().clear();
         // Two changes can cancel out in a short checksum.
@@ -156,7 +158,8 @@ impl FuzzedHistory {
         );
         let (listed, _) = self.database.latest_sessions(u64::MAX, SESSIONS.len(), &AllEventsQuery)?;
         for name in SESSIONS {
-            let (mut found, mut count) = (Vec::new(), 0);
+            let mut found = Vec::new();
+            let mut count = 0;
             if let Some(session) = self.database.session(name)? {
                 count = self.database.count_matching_events(&session, &AllEventsQuery)?.unwrap_or(0);
                 self.database.visit_session_events(

@@ -93,7 +93,8 @@ impl HistoryDatabase {
         let Some(position) = event.position.filter(|position| *position <= open.session.highest) else {
             return Ok(false);
         };
-        let (mut is_found, mut compared) = (open.waiting.iter().any(|own| is_same(own.identity, own.arrival)), 0);
+        let mut is_found = open.waiting.iter().any(|own| is_same(own.identity, own.arrival));
+        let mut compared = 0;
         self.visit_blocks(open.session.id, ScanOrder::Before(Some((position, u64::MAX))), &mut |block| {
             if is_found || block.last.0 < position {
                 return Ok(false);
@@ -127,7 +128,8 @@ impl HistoryDatabase {
 
     /// Returns the identities of the latest retained events in a session's blocks.
     fn recent_identities(&self, session: &StoredSession) -> rusqlite::Result<Box<[i64]>> {
-        let (mut recent, removed) = (Vec::with_capacity(RECENT_MIN), self.bounds.removed);
+        let mut recent = Vec::with_capacity(RECENT_MIN);
+        let removed = self.bounds.removed;
         if session.last_arrival() > removed {
             self.visit_blocks(session.id, ScanOrder::Before(None), &mut |block| {
                 if block.digest.last_arrival() <= removed {
@@ -165,7 +167,8 @@ impl HistoryDatabase {
     /// Returns whether entries have waited for more than `lag` events or [`SEGMENT_LAG`] segments, or take too much
     /// memory.
     pub(super) fn is_indexing_due(&self, lag: u64) -> bool {
-        let (indexed, entered) = (self.indexed_until(), self.indexed_or_queued_until());
+        let indexed = self.indexed_until();
+        let entered = self.indexed_or_queued_until();
         let lagging = self.segments.range(..=entered).nth_back(SEGMENT_LAG);
         lagging.is_some_and(|(first, _)| indexed + 1 < *first)
             || entered - indexed > lag

@@ -151,7 +151,8 @@ impl HistoryDatabase {
     ) -> rusqlite::Result<usize> {
         let (session, is_disordered) = (session.id, session.is_disordered);
         places.sort_by_key(IndexEntry::key);
-        let (mut rest, mut written) = (&places[..], 0);
+        let mut rest = &places[..];
+        let mut written = 0;
         while let Some(first) = rest.first() {
             let mut block = self.first_block(session, ScanOrder::Before(is_disordered.then(|| first.key())))?;
             let end = block.as_ref().map(|block| block.last).filter(|last| *last >= first.key());
@@ -175,8 +176,8 @@ fn summarize_entries(places: &[IndexEntry]) -> EventDigest {
 }
 
 fn pack(places: &[IndexEntry], key: u64) -> Vec<u8> {
-    let (mut writer, mut previous) =
-        (BlobWriter::with_capacity(2 * ENTRY_BYTES_MIN * places.len()), IndexEntry::default());
+    let mut writer = BlobWriter::with_capacity(2 * ENTRY_BYTES_MIN * places.len());
+    let mut previous = IndexEntry::default();
     for place in places {
         writer.write_varint(u64::from(place.label) << 1 | u64::from(place.is_sequenced));
         writer.write_delta(place.placement.0, previous.placement.0);
@@ -190,7 +191,8 @@ fn pack(places: &[IndexEntry], key: u64) -> Vec<u8> {
 }
 
 fn unpack(blob: &[u8], key: u64) -> Option<Vec<IndexEntry>> {
-    let (mut reader, mut place) = (BlobReader::new(blob, key)?, IndexEntry::default());
+    let mut reader = BlobReader::new(blob, key)?;
+    let mut place = IndexEntry::default();
     let mut places = Vec::with_capacity(blob.len() / ENTRY_BYTES_MIN);
     while !reader.remaining().is_empty() {
         let flagged = reader.read_varint()?;

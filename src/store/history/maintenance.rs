@@ -15,7 +15,8 @@ impl HistoryDatabase {
     /// Returns the size of the database file, and the bytes of it that are in use.
     pub(crate) fn file_and_used_bytes(&self) -> HistoryResult<(u64, u64)> {
         let pages = |pragma| self.connection.pragma_query_value(None, pragma, |row| read_u64_column(row, 0));
-        let (all, free) = (pages("page_count")?, pages("freelist_count")?);
+        let all = pages("page_count")?;
+        let free = pages("freelist_count")?;
         Ok((all * PAGE_BYTES, all.saturating_sub(free) * PAGE_BYTES))
     }
 

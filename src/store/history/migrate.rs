@@ -74,7 +74,9 @@ impl HistoryDatabase {
 
     /// Indexes some events after `done`. Returns whether there were any.
     fn migrate_events(&mut self, mut done: u64, label_of: &mut EventLabeller<'_>) -> rusqlite::Result<bool> {
-        let (mut events, mut bytes, begun) = (Vec::new(), 0, done);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let begun = done;
         self.scan_segments(done, u64::MAX, &mut |row| {
             match row.map(|row| (row.head, row.verified_text())) {
                 Ok((_, StoredText::Erased)) => {}

@@ -392,8 +392,10 @@ impl HistoryDatabase {
             let update = "UPDATE state SET last_arrival = ?1, removed_until = ?2, erased_until = ?3, \
                           disordered_until = ?4, forgotten_until = ?5, indexed_until = ?6, last_stored = ?7, \
                           tombstone_bytes = ?8, needs_scrub = ?9";
-            let (indexed, stored) = (self.indexed_until(), self.last_stored);
-            let (tombstones, scrub) = (self.tombstone_bytes, self.needs_scrub.into());
+            let indexed = self.indexed_until();
+            let stored = self.last_stored;
+            let tombstones = self.tombstone_bytes;
+            let scrub = self.needs_scrub.into();
             let numbers = [last, removed, unattributed, disordered, forgotten, indexed, stored, tombstones, scrub]
                 .map(u64::cast_signed);
             self.connection.prepare_cached(update)?.execute(numbers)?;
@@ -413,7 +415,8 @@ impl HistoryDatabase {
         if matches!(self.absence, DisabledRunStage::Uncommitted(_)) {
             self.absence = DisabledRunStage::Unsynced;
         }
-        (self.has_unsaved_bounds, self.is_unsynced) = (false, true);
+        self.has_unsaved_bounds = false;
+        self.is_unsynced = true;
         Ok(())
     }
 
@@ -440,7 +443,8 @@ impl HistoryDatabase {
     /// Returns a function with which another thread can write the log to the disk. The next [`HistoryDatabase::sync`]
     /// reports its failure, because the kernel may report that only once.
     pub(crate) fn wal_sync_callback(&self) -> impl Fn() + Send + use<> {
-        let (path, failure) = (self.directory.file_path(LOG_FILE), Arc::clone(&self.log_failure));
+        let path = self.directory.file_path(LOG_FILE);
+        let failure = Arc::clone(&self.log_failure);
         move || {
             // A file that cannot be opened, as when descriptors run out, is left to `sync`.
             if let Ok(Err(error)) = directory::try_sync_file(&path) {
@@ -468,7 +472,8 @@ impl HistoryDatabase {
         let mut statement = self.connection.prepare(select)?;
         let processes = statement.query_map([], |row| {
             let number = |column| rows::read_u64_column(row, column);
-            let (keys, began_after) = ((number(2)?, number(3)?), number(4)?);
+            let keys = (number(2)?, number(3)?);
+            let began_after = number(4)?;
             Ok(ProcessRow { id: number(0)?, cores: row.get(1)?, keys, began_after, is_imported: row.get(5)? })
         })?;
         Ok(processes.collect::<rusqlite::Result<_>>()?)

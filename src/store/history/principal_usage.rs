@@ -66,7 +66,9 @@ impl HistoryDatabase {
             .connection
             .query_row("SELECT coalesce(sum(bytes), 0) FROM share", [], |row| read_u64_column(row, 0))?;
         let mut statement = self.connection.prepare_cached(&format!("{SELECT_TOTALS} ORDER BY total DESC"))?;
-        let (mut rows, mut heaviest, mut bytes) = (statement.query([])?, Vec::new(), 0_u64);
+        let mut rows = statement.query([])?;
+        let mut heaviest = Vec::new();
+        let mut bytes = 0_u64;
         while bytes < all.div_ceil(HEAVY_SHARE)
             && let Some(row) = rows.next()?
         {

@@ -61,7 +61,8 @@ impl HistoryDatabase {
     pub(super) fn matcher<'a>(&'a self, query: &'a dyn IndexQuery, session: Option<&'a str>) -> IndexMatcher<'a> {
         let until =
             session.map_or_else(|| *query.arrival_limit_range().end(), |name| query.arrival_limit(name).unwrap_or(0));
-        let (arrivals, times) = (self.bounds.removed + 1..=until, query.time_range());
+        let arrivals = self.bounds.removed + 1..=until;
+        let times = query.time_range();
         IndexMatcher { query, labels: &self.labels, session, arrivals, times, verdicts: RefCell::default() }
     }
 }

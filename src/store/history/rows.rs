@@ -235,8 +235,8 @@ impl StoredSession {
     }
 
     pub(super) fn from_row(row: &Row<'_>) -> rusqlite::Result<Self> {
-        let (id, arrivals) =
-            (read_u64_column(row, 0)?, (read_u64_column(row, 2)?, read_u64_column(row, Self::LAST_ARRIVAL_COLUMN)?));
+        let id = read_u64_column(row, 0)?;
+        let arrivals = (read_u64_column(row, 2)?, read_u64_column(row, Self::LAST_ARRIVAL_COLUMN)?);
         let session = Self {
             removed_arrival: read_u64_column(row, 4)?,
             lowest: (row.get(5)?, row.get(6)?),

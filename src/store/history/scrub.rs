@@ -71,7 +71,8 @@ impl HistoryDatabase {
                      CREATE TABLE new_name (id INTEGER PRIMARY KEY, name TEXT NOT NULL) STRICT;
                      CREATE TABLE new_name_order (id INTEGER, name TEXT PRIMARY KEY) STRICT, WITHOUT ROWID;",
                 )?;
-                (self.scrub, self.needs_scrub) = (Some(ScrubStage::Copying), false);
+                self.scrub = Some(ScrubStage::Copying);
+                self.needs_scrub = false;
             }
             Some(ScrubStage::Copying) => self.copy_names()?,
             Some(ScrubStage::Emptying) => self.delete_old_names()?,
@@ -118,7 +119,9 @@ impl HistoryDatabase {
     /// Returns how many of the first names in `rest` make one step.
     fn next_name_batch_len(&self, rest: &str) -> rusqlite::Result<i64> {
         let mut statement = self.connection.prepare(&format!("SELECT octet_length(name) FROM {rest}"))?;
-        let (mut rows, mut count, mut bytes) = (statement.query([])?, 0, 0);
+        let mut rows = statement.query([])?;
+        let mut count = 0;
+        let mut bytes = 0;
         while count < STEP_NAMES
             && bytes < STEP_BYTES / 2
             && let Some(row) = rows.next()?

@@ -172,7 +172,8 @@ impl HistoryDatabase {
         }
         let step_ms = self.clock_ms.replace(now_ms).and_then(|previous| now_ms.checked_sub(previous));
         let step_ms = step_ms.filter(|step_ms| *step_ms <= CLOCK_STEP_MS_MAX).unwrap_or(0);
-        let (interval_ms, mut changed) = (self.limits.segment_duration_ms().min(UNSAVED_MS_MAX), Vec::new());
+        let interval_ms = self.limits.segment_duration_ms().min(UNSAVED_MS_MAX);
+        let mut changed = Vec::new();
         for (first, segment) in self.segments.iter_mut().filter(|(_, own)| own.is_in_future(now_ms, self.limits)) {
             segment.doubted_ms += step_ms;
             if segment.doubted_ms % interval_ms < step_ms {
@@ -201,11 +202,13 @@ impl HistoryDatabase {
             format!("SELECT arrival, length(json), text_sum IS ?2 FROM {table} WHERE arrival >= ?1 ORDER BY arrival");
         let mut statement = self.connection.prepare_cached(&select)?;
         let mut rows = statement.query(params![start, ERASED_SUM])?;
-        let (mut found, mut total) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut total = 0;
         while total < STEP_BYTES
             && let Some(row) = rows.next()?
         {
-            let (bytes, is_erased) = (read_u64_column(row, 1).unwrap_or(0), row.get(2)?);
+            let bytes = read_u64_column(row, 1).unwrap_or(0);
+            let is_erased = row.get(2)?;
             found.push((
                 row.get(0)?,
                 if is_erased { RemovedAmount::default() } else { RemovedAmount { events: 1, bytes } },

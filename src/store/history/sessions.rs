@@ -67,7 +67,8 @@ impl HistoryDatabase {
         query: &dyn IndexQuery,
     ) -> rusqlite::Result<Option<Vec<StoredSession>>> {
         let Some(patterns) = query.session_patterns(count_max) else { return Ok(None) };
-        let (mut names, mut bytes) = (BTreeSet::new(), 0);
+        let mut names = BTreeSet::new();
+        let mut bytes = 0;
         let mut select =
             self.connection.prepare_cached("SELECT name FROM name_order WHERE name >= ?1 ORDER BY name")?;
         for pattern in patterns {
@@ -124,7 +125,8 @@ impl HistoryDatabase {
         let [id, agent, first, last, lost] = numbers.map(u64::cast_signed);
         let (removed, unsequenced) = removed.unzip();
         let (epoch, seq) = removed.unzip();
-        let ((low_epoch, low_seq), (high_epoch, high_seq)) = (lowest, highest);
+        let (low_epoch, low_seq) = lowest;
+        let (high_epoch, high_seq) = highest;
         let values = params![
             id,
             agent,
@@ -156,7 +158,8 @@ impl HistoryDatabase {
         let update = "UPDATE session SET last_arrival = ?2, lowest_epoch = ?3, lowest_seq = ?4, highest_epoch = ?5, \
                       highest_seq = ?6, is_disordered = ?7, digest = ?8 WHERE id = ?1";
         let StoredSession { id, lowest, highest, is_disordered, .. } = *session;
-        let (last, digest) = (session.digest.last_arrival().cast_signed(), session.digest.pack(id));
+        let last = session.digest.last_arrival().cast_signed();
+        let digest = session.digest.pack(id);
         let values = params![id.cast_signed(), last, lowest.0, lowest.1, highest.0, highest.1, is_disordered, digest];
         self.connection.prepare_cached(update)?.execute(values).map(drop)
     }

@@ -31,7 +31,8 @@ impl HistoryDatabase {
         until: u64,
         count: usize,
     ) -> rusqlite::Result<(Vec<IndexBlock>, u64)> {
-        let (mut expired, mut first) = (Vec::new(), EventDigest::NO_ARRIVAL);
+        let mut expired = Vec::new();
+        let mut first = EventDigest::NO_ARRIVAL;
         self.visit_blocks(session.id, ScanOrder::After(None), &mut |block| {
             if block.digest.first_arrival() <= until && expired.len() < count {
                 expired.push(block);

@@ -99,7 +99,8 @@ impl PostgresBackend {
     ) -> SqlResult<T> {
         // The result of an attempt whose COMMIT has not been confirmed.
         let mut unconfirmed = None;
-        let (began, mut failures) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut failures = 0;
         while !self.term.has_ended() {
             let mut was_connected = false;
             let error = match self.try_transaction(&mut work, last, &mut unconfirmed, &mut was_connected) {

@@ -52,7 +52,8 @@ pub(super) struct EditBatch<'a> {
 
 impl<'a> EditBatch<'a> {
     pub(super) fn from_edits(edits: impl Iterator<Item = &'a Edit>, delivery_edits: &'a [DeliveryEdit]) -> Self {
-        let (mut batch, mut settled) = (Self::default(), BTreeMap::new());
+        let mut batch = Self::default();
+        let mut settled = BTreeMap::new();
         for edit in edits {
             if let Edit::Settle { session, sequence, subscription } = *edit {
                 let highest = settled.entry((session, subscription)).or_insert(sequence);

@@ -112,7 +112,9 @@ impl<'a> SqlColumn<'a> {
 
     /// Collects the cells at `index`, which must all have the same variant.
     fn from_cells_at(rows: &[Vec<SqlCell<'a>>], index: usize) -> Self {
-        let (mut numbers, mut reals, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut numbers = Vec::new();
+        let mut reals = Vec::new();
+        let mut bytes = Vec::new();
         for row in rows {
             match row[index] {
                 SqlCell::Number(value) => numbers.push(value),

@@ -42,7 +42,10 @@ fn copy_table(file: &Connection, source: &str, store: &mut StoreConnection, tabl
     let read =
         |row: &rusqlite::Row<'_>| (0..columns.len()).map(|index| row.get(index)).collect::<Result<Vec<Value>, _>>();
     let mut rows = select.query_map([], read).map_err(source_read_error)?.peekable();
-    let (statement, mut chunk, mut bytes, mut count) = (insert_sql(table, &names), Vec::new(), 0, 0);
+    let statement = insert_sql(table, &names);
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
+    let mut count = 0;
     while let Some(row) = rows.next() {
         let row = row.map_err(source_read_error)?;
         bytes += row.iter().map(|value| size_of::<Value>() + value_bytes(value).map_or(0, <[u8]>::len)).sum::<usize>();
@@ -53,7 +56,8 @@ fn copy_table(file: &Connection, source: &str, store: &mut StoreConnection, tabl
                 .iter()
                 .map(|row| row.iter().zip(&columns).map(|(value, (_, kind))| to_sql_cell(value, kind)).collect());
             store.run_for_rows(&statement, &cells.collect::<Vec<_>>())?;
-            (chunk, bytes) = (Vec::new(), 0);
+            chunk = Vec::new();
+            bytes = 0;
         }
     }
     Ok(count)

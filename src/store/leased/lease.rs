@@ -128,7 +128,8 @@ impl StoreLease {
         let loading = format!("{address}{LOADING}");
         let values = cells![self.instance, holder, &*loading, self.routes_devices, whole_ms(self.time)];
         let term = self.connection.query_value(&take, values)?;
-        let (location, address) = (self.location.clone(), address.to_owned());
+        let location = self.location.clone();
+        let address = address.to_owned();
         Ok(term.map(|term| LeaseGrant { location, lease_time: self.time, holder, term, address }))
     }
 
@@ -181,7 +182,8 @@ pub(super) fn read_lease(connection: &mut StoreConnection) -> SqlResult<(LeaseSn
     let remaining = Duration::from_millis(row.number("ms")?);
     let address = row.optional_text("address")?.filter(|_| !remaining.is_zero());
     let loading = address.as_deref().and_then(|address| address.strip_suffix(LOADING)).map(str::to_owned);
-    let (is_loading, address) = (loading.is_some(), loading.or(address));
+    let is_loading = loading.is_some();
+    let address = loading.or(address);
     Ok((LeaseSnapshot { term: row.number("term")?, address, remaining, is_loading }, row.optional_number("instance")?))
 }
 

@@ -52,8 +52,8 @@ fn run_delivery_query(connection: &mut StoreConnection, question: &DeliveryQuery
         DeliveryQuery::Events { session, sequences, bytes_max } => {
             let candidates =
                 "SELECT * FROM delivery_event WHERE store = $1 AND session = $4 AND sequence >= $5 AND sequence < $6";
-            let (values, limit) =
-                (cells![*session, sequences.start, sequences.end], bytes_max / SMALL_EVENT_BYTES + 16);
+            let values = cells![*session, sequences.start, sequences.end];
+            let limit = bytes_max / SMALL_EVENT_BYTES + 16;
             let (rows, more) =
                 query_page(connection, [candidates, "sequence", EVENT_WEIGHT], values, limit, *bytes_max)?;
             Ok(QueryResult::Events { rows, more })
@@ -186,7 +186,9 @@ pub(super) fn load_state(connection: &mut StoreConnection, recent_max: usize) ->
 /// Loads the newest rows of recent events, until they hold at least `events_max` events. Returns the oldest first.
 fn load_recent_events(connection: &mut StoreConnection, events_max: usize) -> SqlResult<Vec<RecentEventsRow>> {
     let query = "SELECT * FROM delivery_recent_events WHERE store = $1 AND id < $2 ORDER BY id DESC LIMIT $3";
-    let (mut loaded, mut events, mut before) = (Vec::new(), 0, i64::MAX.cast_unsigned());
+    let mut loaded = Vec::new();
+    let mut events = 0;
+    let mut before = i64::MAX.cast_unsigned();
     while events < events_max {
         let rows = connection.run(query, cells![before, LOADED_ROWS.div_ceil(10)])?;
         let Some(last) = rows.last() else { break };

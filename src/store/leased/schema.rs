@@ -184,7 +184,8 @@ pub(super) fn version(sql: &mut PostgresEngine) -> SqlResult<usize> {
         return Ok(0);
     }
     let rows = sql.query("SELECT version FROM delivery_schema ORDER BY version DESC LIMIT 1", &[])?;
-    let (version, known) = (rows.first().map_or(Ok(0), |row| row.number("version"))?, MIGRATIONS.len());
+    let version = rows.first().map_or(Ok(0), |row| row.number("version"))?;
+    let known = MIGRATIONS.len();
     if version > known {
         return Err(SqlError::Failed(format!(
             "the database has schema {version}, but this version supports only up to {known}; upgrade aep-relay"

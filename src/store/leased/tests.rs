@@ -71,7 +71,8 @@ fn stored_incarnations(store: &mut PostgresBackend) -> Vec<u64> {
 #[ignore = "needs PostgreSQL"]
 fn a_lease_has_one_holder_until_it_is_released_or_expires() {
     let store = ScratchStore::new();
-    let (mut first, mut second) = (store.lease("default", false), store.lease("default", false));
+    let mut first = store.lease("default", false);
+    let mut second = store.lease("default", false);
     let grant = first.acquire("a").unwrap().unwrap();
     assert!(second.acquire("b").unwrap().is_none() && first.renew(&grant, true).unwrap());
     let (state, is_available) = second.read_state().unwrap();
@@ -94,7 +95,8 @@ fn a_lease_has_one_holder_until_it_is_released_or_expires() {
 #[ignore = "needs PostgreSQL"]
 fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
     let store = ScratchStore::new();
-    let (mut holder, mut standby) = (store.lease("default", false), store.lease("default", false));
+    let mut holder = store.lease("default", false);
+    let mut standby = store.lease("default", false);
     let mut is_loading = || {
         let (state, is_available) = standby.read_state().unwrap();
         assert_eq!((state.address.as_deref(), is_available), (Some("a"), false));
@@ -112,7 +114,8 @@ fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
 #[ignore = "needs PostgreSQL"]
 fn a_standby_with_a_short_lease_reconnects_although_logging_in_is_slow() {
     let store = ScratchStore::new();
-    let (mut location, name) = (store.location("default"), uuid::Uuid::new_v4().simple());
+    let mut location = store.location("default");
+    let name = uuid::Uuid::new_v4().simple();
     location.url += &format!("%20-cpost_auth_delay%3D1&application_name={name}");
     let mut lease = StoreLease::new(location, Duration::from_secs(1), false).unwrap();
     lease.prepare().unwrap();
@@ -225,7 +228,8 @@ fn a_holder_that_cannot_reconnect_gives_up_its_term() {
 #[ignore = "needs PostgreSQL"]
 fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
     let store = ScratchStore::new();
-    let ((requests, queue), (sender, answers)) = (unbounded(), unbounded());
+    let (requests, queue) = unbounded();
+    let (sender, answers) = unbounded();
     let handle = StoreHandle::new(requests);
     let answer = move |_, answer| sender.send(answer).unwrap();
     let worker = StoreWorker::new(store.take_over(9), queue, handle.health(), Arc::default(), answer);
@@ -257,7 +261,8 @@ fn stores_with_different_names_have_their_own_leases_and_rows() {
 #[ignore = "needs PostgreSQL"]
 fn only_one_store_at_a_time_routes_devices() {
     let store = ScratchStore::new();
-    let (mut first, mut second) = (store.lease("a", true), store.lease("b", true));
+    let mut first = store.lease("a", true);
+    let mut second = store.lease("b", true);
     let grant = first.acquire("a").unwrap().unwrap();
     assert!(second.acquire("b").is_err_and(|error| error.to_string().contains(r#"store "a" already routes"#)));
     store.expire_lease();

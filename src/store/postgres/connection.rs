@@ -59,7 +59,8 @@ impl PostgresConnection {
             match host.ssl_mode(*mode).connect(connector.clone()).await {
                 Ok((client, mut socket)) => {
                     let version = socket.parameter("server_version").and_then(major_version).unwrap_or(0);
-                    let (mut task, is_unreplicated) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
+                    let mut task = JoinSet::new();
+                    let is_unreplicated = Arc::new(AtomicBool::new(false));
                     let flag = Arc::clone(&is_unreplicated);
                     task.spawn(async move {
                         // If the socket fails, the next query reports it.

@@ -29,7 +29,10 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     let database = location.find('/').map_or("", |at| &location[at..]);
 
-    let (mut mode, mut roots, mut prepared_statements, mut login_file) = (None, None, false, None);
+    let mut mode = None;
+    let mut roots = None;
+    let mut prepared_statements = false;
+    let mut login_file = None;
     // A later parameter overrides this default.
     let mut common = String::from("?target_session_attrs=read-write");
     let mut addresses = String::new();
@@ -66,7 +69,9 @@ fn decode(value: &str) -> Result<String, &'static str> {
 
 /// Returns a copy of `common` for each host in `all`.
 fn config_per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'static str> {
-    let (names, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
+    let names = all.get_hosts();
+    let addresses = all.get_hostaddrs();
+    let ports = all.get_ports();
     let count = names.len().max(addresses.len());
     if count == 0 {
         return Err("the URL has no host; use postgres://USER:PASSWORD@HOST:PORT/DATABASE");

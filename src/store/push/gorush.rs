@@ -191,10 +191,12 @@ fn check_response(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushError> {
 /// Groups the phones by the kind of failure in their log entries. Gorush lists a token once for each of its own
 /// attempts.
 fn classify_failures(entries: &[&GorushLogEntry], tokens: &[PushToken]) -> PhoneFailures {
-    let (mut failures, mut kinds, mut explained) = (PhoneFailures::default(), vec![None; tokens.len()], Vec::new());
+    let mut failures = PhoneFailures::default();
+    let mut kinds = vec![None; tokens.len()];
+    let mut explained = Vec::new();
     for entry in entries {
-        let (kind, candidates) =
-            (FailureKind::from_error_message(&entry.error), matching_token_indexes(&entry.token, tokens));
+        let kind = FailureKind::from_error_message(&entry.error);
+        let candidates = matching_token_indexes(&entry.token, tokens);
         if candidates.len() == 1 || kind < FailureKind::Permanent {
             // If the masked token fits several phones, all are retried. The collapse id makes a repeat harmless.
             candidates.into_iter().for_each(|index| kinds[index] = kinds[index].max(Some(kind)));

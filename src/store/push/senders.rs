@@ -75,7 +75,9 @@ impl<S: Send + 'static> SenderPool<S> {
     }
 
     fn add_thread(&mut self) -> io::Result<()> {
-        let (client, attempts, results) = (Arc::clone(&self.client), self.attempts.1.clone(), self.results.0.clone());
+        let client = Arc::clone(&self.client);
+        let attempts = self.attempts.1.clone();
+        let results = self.results.0.clone();
         spawn("push-sender", move || attempts.iter().all(|attempt| results.send(client.run_attempt(attempt)).is_ok()))?;
         self.threads += 1;
         Ok(())

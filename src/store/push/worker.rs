@@ -174,13 +174,15 @@ impl PushWorker {
     }
 
     fn enqueue(&mut self, batch: PushBatch, retry: RetryState) {
-        let (user, phones) = (batch.user, batch.to.len());
+        let user = batch.user;
+        let phones = batch.to.len();
         self.waiting.push(user.0, (batch, retry), phones);
     }
 
     /// Removes the next push that is due and within its share of the senders. Alerts come first.
     fn pop_next(&mut self, is_due: impl Fn(&RetryState) -> bool) -> Option<(PushBatch, RetryState)> {
-        let (in_flight, limit) = (&self.in_flight, self.senders.capacity());
+        let in_flight = &self.in_flight;
+        let limit = self.senders.capacity();
         if in_flight.all.total >= limit {
             return None;
         }

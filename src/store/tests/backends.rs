@@ -100,10 +100,12 @@ fn committed_rows_survive_a_restart(place: &impl TestStore) {
     let recovered = store.load_sessions(100);
     assert!(recovered.sessions.is_empty() && recovered.subscriptions.is_empty());
     let running = RunningStore::with_backend(store);
-    let (first, second) = (session_row(3), SessionRow { replayable_since: Some(5), ..session_row(u64::MAX) });
+    let first = session_row(3);
+    let second = SessionRow { replayable_since: Some(5), ..session_row(u64::MAX) };
     let policy =
         PolicyRow { max_attempts: 7, backoff_ms: 1, backoff_multiplier: 1.5, max_backoff_ms: 2, ack_timeout_ms: 10 };
-    let (third, fourth) = (pending_row(3, 1), PendingRow { policy: Some(policy), ..pending_row(3, 2) });
+    let third = pending_row(3, 1);
+    let fourth = PendingRow { policy: Some(policy), ..pending_row(3, 2) };
     let edits = vec![
         Edit::SaveSession(SessionRow { tenant: Some("t".to_owned()), ..first.clone() }),
         Edit::SaveSession(first.clone()),
@@ -230,7 +232,9 @@ fn a_session_filter_pages_through_one_tenant_or_all(place: &impl TestStore) {
     });
     database.write(edits.iter(), &[]).unwrap();
     let wanted = |tenant: Option<&str>, after: &str| {
-        let (session, tenant, after) = ("w".to_owned(), tenant.map(str::to_owned), after.to_owned());
+        let session = "w".to_owned();
+        let tenant = tenant.map(str::to_owned);
+        let after = after.to_owned();
         SessionDeadLetterQuery { session, tenant, after, limit: 2, bytes_max: 999 }
     };
     let mut page = |tenant, after| {
@@ -298,11 +302,17 @@ const SESSIONS: [u64; 2] = [1, u64::MAX];
 /// Returns a commit whose edits often change the same few rows, in any order.
 fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
     let mut below = |bound: u64| random.random_range(0..bound);
-    let (mut edits, mut delivery_edits) = (Vec::new(), Vec::new());
+    let mut edits = Vec::new();
+    let mut delivery_edits = Vec::new();
     for _ in 0..below(40) {
-        let (id, sequence, number) = (SESSIONS[below(2) as usize], 1 + below(4), 1 + below(2) as u32);
-        let (value, attempt, tenant) = (below(1000), below(3) as u32, [None, Some("t")][below(2) as usize]);
-        let (letter, event_id) = (format!("dl_{}", below(6)), format!("e{}", below(2)));
+        let id = SESSIONS[below(2) as usize];
+        let sequence = 1 + below(4);
+        let number = 1 + below(2) as u32;
+        let value = below(1000);
+        let attempt = below(3) as u32;
+        let tenant = [None, Some("t")][below(2) as usize];
+        let letter = format!("dl_{}", below(6));
+        let event_id = format!("e{}", below(2));
         let policy = PolicyRow {
             max_attempts: 3,
             backoff_ms: value,
@@ -404,7 +414,8 @@ fn contents(store: &mut impl LoadableBackend) -> Vec<String> {
         rows.iter().map(|row| format!("{row:?}")).collect()
     }
     let pending = debug_lines(store.load_pending());
-    let (recovered, state) = (store.load_sessions(0), store.load_recovered_state(usize::MAX));
+    let recovered = store.load_sessions(0);
+    let state = store.load_recovered_state(usize::MAX);
     let questions = [dead_letters_query(None, 99, usize::MAX), DeliveryQuery::DeadLetterCount("t".to_owned())];
     let mut all = [
         pending,
@@ -436,7 +447,8 @@ fn seeded_rng(seed: u8) -> TestRng {
 fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
     let file = ScratchDirectory::new();
     let database = ScratchStore::new();
-    let (mut sqlite, mut postgres) = (TestStore::open(&file, 99), database.open(99));
+    let mut sqlite = TestStore::open(&file, 99);
+    let mut postgres = database.open(99);
     let mut random = seeded_rng(1);
     for commit in 0..150 {
         let (mut edits, mut delivery_edits) = random_commit(&mut random);
@@ -458,7 +470,8 @@ fn a_copy_has_every_row_and_needs_an_empty_store() {
     for seed in 0..4 {
         let file = ScratchDirectory::new();
         let database = ScratchStore::new();
-        let (mut sqlite, mut random) = (TestStore::open(&file, 99), seeded_rng(seed));
+        let mut sqlite = TestStore::open(&file, 99);
+        let mut random = seeded_rng(seed);
         for time in 0..8 {
             let (edits, mut delivery_edits) = random_commit(&mut random);
             let mut recent = RecentEventsRow::new(time, 1000);

@@ -111,7 +111,8 @@ impl RunningStore {
     }
 
     fn with_backend(backend: impl StoreBackend + Send + 'static) -> Self {
-        let ((requests, queue), (sender, answers)) = (unbounded(), unbounded());
+        let (requests, queue) = unbounded();
+        let (sender, answers) = unbounded();
         let handle = StoreHandle::new(requests);
         let answer = move |core, answer| sender.send((core, answer)).unwrap();
         let worker = StoreWorker::new(backend, queue, handle.health(), Arc::default(), answer);
@@ -231,7 +232,8 @@ fn all_pending(store: &OpenStore) -> Vec<PendingRow> {
 
 #[test]
 fn a_confirmed_commit_survives_a_crash() {
-    let (scratch, other) = (ScratchDirectory::new(), ScratchDirectory::new());
+    let scratch = ScratchDirectory::new();
+    let other = ScratchDirectory::new();
     fs::create_dir(other.path()).unwrap();
     let running = RunningStore::start(scratch.open().0);
     assert_eq!(
@@ -507,12 +509,14 @@ fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
     handle.commit(CORE, 1, letter(1), letter(0));
     let health = handle.health();
     // Each answer sends the next commit, and the last one drops the handle, which ends the worker.
-    let (mut handle, mut tickets) = (Some(handle), 2..5);
+    let mut handle = Some(handle);
+    let mut tickets = 2..5;
     let answer = move |_, _| match tickets.next() {
         Some(ticket) => handle.as_ref().unwrap().commit(CORE, ticket, letter(ticket), Vec::new()),
         None => handle = None,
     };
-    let (log, metrics) = (scratch.path().join("log"), Arc::<CoreMetrics>::default());
+    let log = scratch.path().join("log");
+    let metrics = Arc::<CoreMetrics>::default();
     let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(fs::File::create(&log).unwrap())).finish();
     let worker = StoreWorker::new(backend, queue, health, Arc::clone(&metrics), answer);
     tracing::subscriber::with_default(subscriber, || worker.run());

@@ -36,7 +36,8 @@ impl SteppedStore {
     }
 
     fn with_backend(backend: SqliteBackend) -> Self {
-        let ((sender, queue), (answered, answers)) = (unbounded(), unbounded());
+        let (sender, queue) = unbounded();
+        let (answered, answers) = unbounded();
         let handle = StoreHandle::new(sender);
         let answer: ResponseSink = Box::new(move |core, answer| answered.send((core, answer)).unwrap());
         let worker = StoreWorker::new(backend, queue, handle.health(), Arc::default(), answer);
@@ -69,7 +70,8 @@ impl SteppedStore {
                 self.edits.extend(posted.iter().chain(kept).cloned());
                 for edit in delivery_edits {
                     if let DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, .. } = edit {
-                        let (session, tenant) = (session.to_string(), tenant.as_deref().map(str::to_owned));
+                        let session = session.to_string();
+                        let tenant = tenant.as_deref().map(str::to_owned);
                         self.edits.push(Edit::AcknowledgeDeadLetters { session, tenant, event_id: event_id.clone() });
                     }
                 }

@@ -140,14 +140,16 @@ impl<'a> PieceInput<'a> {
     /// Calls `visit` for each message, or part of one. Returns the bytes that remain of the last message.
     fn for_each_message(self, mut visit: impl FnMut(MessagePart<'a>)) -> u32 {
         let is_chunked = matches!(self.coding, Coding::Gzip { input: StreamFraming::Chunked, .. });
-        let (mut rest, mut left) = (self.bytes, self.message_left as usize);
+        let mut rest = self.bytes;
+        let mut left = self.message_left as usize;
         while !rest.is_empty() {
             let is_first = left == 0;
             if is_first {
                 left = self.coding.message_len(rest);
             }
             let (framed, after) = rest.split_at(left.min(rest.len()));
-            (rest, left) = (after, left - framed.len());
+            rest = after;
+            left -= framed.len();
             let start = if is_first { self.coding.header_len(framed) } else { 0 };
             let end = framed.len().saturating_sub(if is_chunked && left == 0 { CHUNK_END.len() } else { 0 });
             let content = framed.get(start..end).unwrap_or_default();
@@ -268,7 +270,8 @@ impl GzipChecksum {
             return;
         }
         if self.stream_bytes == 0 || self.stream_crc != crc_before {
-            (self.difference, self.stream_bytes) = (self.crc() ^ crc_before, 0);
+            self.difference = self.crc() ^ crc_before;
+            self.stream_bytes = 0;
         }
         self.stream_crc = piece.crc;
         self.stream_bytes += u64::from(piece.content_bytes);

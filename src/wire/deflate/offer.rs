@@ -57,7 +57,8 @@ fn split_parameters(element: &str) -> (&str, impl Iterator<Item = (&str, Option<
 }
 
 fn accepts_gzip(head: &RequestHead<'_>) -> bool {
-    let (mut named, mut wildcard) = (None, false);
+    let mut named = None;
+    let mut wildcard = false;
     for element in header_list_elements(head, "accept-encoding") {
         let (name, mut parameters) = split_parameters(&element);
         let weight = parameters.find(|(name, _)| *name == "q").map_or(Some("1"), |(_, value)| value);
@@ -75,7 +76,8 @@ fn accepts_gzip(head: &RequestHead<'_>) -> bool {
 /// that asks for a smaller server window.
 fn parse_deflate_offer(element: String) -> Option<DeflateOffer> {
     let (name, parameters) = split_parameters(&element);
-    let (mut offer, mut seen) = (DeflateOffer { takeover: true, names_window: false }, Vec::new());
+    let mut offer = DeflateOffer { takeover: true, names_window: false };
+    let mut seen = Vec::new();
     for (parameter, value) in parameters {
         if seen.contains(&parameter) {
             return None;

@@ -263,7 +263,8 @@ mod tests {
         bytes_max: usize,
     ) -> Outcome {
         let mut decoder = BodyDecoder::new(framing);
-        let (mut content, mut start) = (Vec::new(), 0);
+        let mut content = Vec::new();
+        let mut start = 0;
         for end in cuts.into_iter().chain([bytes.len()]) {
             let progress = decoder.decode(&bytes[start..end.max(start)], bytes_max, &mut content)?;
             start += progress.consumed;
@@ -407,7 +408,8 @@ mod tests {
     #[test]
     fn chunk_extensions_and_trailers_are_size_limited() {
         let extended = |bytes: usize| format!("1;{}\r\nx\r\n", "e".repeat(bytes - 1));
-        let (half, max) = (usize::from(EXTENSION_BYTES_MAX) / 2, usize::from(TRAILER_BYTES_MAX));
+        let half = usize::from(EXTENSION_BYTES_MAX) / 2;
+        let max = usize::from(TRAILER_BYTES_MAX);
         let whole = |bytes: &str| decode_in_pieces(Framing::Chunked, bytes.as_bytes(), [], BYTES_MAX);
         let at = format!("{}{}0\r\n\r\n", extended(half), extended(half));
         assert!(matches!(whole(&at), Ok(Some(_))), "extensions at the limit, in two chunks, should be accepted");

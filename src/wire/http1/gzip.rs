@@ -47,7 +47,9 @@ impl Inflater {
         bytes_max: usize,
         out: &mut Vec<u8>,
     ) -> Result<BodyProgress, BodyError> {
-        let (output_end, mut consumed, mut compressed) = (out.len() + STEP_OUTPUT_BYTES, 0, Vec::new());
+        let output_end = out.len() + STEP_OUTPUT_BYTES;
+        let mut consumed = 0;
+        let mut compressed = Vec::new();
         loop {
             let piece = input.get(consumed..input.len().min(consumed + PIECE_BYTES)).unwrap_or_default();
             compressed.clear();
@@ -103,7 +105,9 @@ mod tests {
         encoder.write_all(&plain).unwrap();
         let input = encoder.finish().unwrap();
         let mut framing = BodyDecoder::new(Framing::Length(input.len() as u64));
-        let (mut inflater, mut out, mut at) = (Inflater::default(), Vec::new(), 0);
+        let mut inflater = Inflater::default();
+        let mut out = Vec::new();
+        let mut at = 0;
         while at < input.len() {
             let before = out.len();
             at += inflater.step(&mut framing, &input[at..], plain.len(), &mut out).unwrap().consumed;

@@ -160,7 +160,8 @@ mod tests {
         object.nullable("null", None);
         object.number("n", u64::MAX);
         object.raw("r", b"[1,");
-        let (head, tail) = (object.unfinished(), &b"2]}"[..]);
+        let head = object.unfinished();
+        let tail = &b"2]}"[..];
         let expected = r#"{"s":"a\"\n","some":"","null":null,"n":18446744073709551615,"r":[1,2]}"#;
         assert_eq!(String::from_utf8([&head, tail].concat()).unwrap(), expected);
     }

@@ -181,7 +181,8 @@ pub(super) fn unescape_lossy(raw: &str) -> Cow<'_, str> {
     if memchr(b'\\', raw.as_bytes()).is_none() {
         return Cow::Borrowed(raw);
     }
-    let (mut text, mut rest) = (String::with_capacity(raw.len()), raw);
+    let mut text = String::with_capacity(raw.len());
+    let mut rest = raw;
     while let Some(after) = unescape_until_lone_surrogate(rest, &mut text) {
         text.push(char::REPLACEMENT_CHARACTER);
         rest = after;
@@ -411,7 +412,8 @@ mod tests {
             let mut out = Vec::new();
             compact(source.as_bytes(), &mut out);
             prop_assert_eq!(String::from_utf8(out).unwrap(), tokens.concat());
-            let (mut out, mut at) = (Vec::new(), 0);
+            let mut out = Vec::new();
+            let mut at = 0;
             while at < source.len() {
                 at = compact_some(source.as_bytes(), at, 3, &mut out);
             }

@@ -341,7 +341,8 @@ mod tests {
             (70_000, b"\x81\x7f\0\0\0\0\0\x01\x11\x70"),
         ];
         for (len, head) in cases {
-            let (mut frame, text) = (Vec::new(), vec![b'a'; len]);
+            let mut frame = Vec::new();
+            let text = vec![b'a'; len];
             encode_text(&mut frame, &text);
             assert_eq!(frame, [head, &text].concat());
             for cut in 0..head.len() {

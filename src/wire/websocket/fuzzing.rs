@@ -22,7 +22,8 @@ enum DecoderOutput {
 /// compressed text is restored exactly.
 pub fn fuzz_websocket_deflate(input: &[u8]) {
     let Some((&[read, limit], bytes)) = input.split_first_chunk() else { return };
-    let (read, first_max) = (usize::from(read).max(1), 1 << (4 + limit % 15));
+    let read = usize::from(read).max(1);
+    let first_max = 1 << (4 + limit % 15);
     let limits = (first_max << (limit / 128), first_max);
     for frames in [bytes, &compressed_frames(bytes, 125)] {
         let whole = decode(frames, usize::MAX, limits, false);
@@ -30,7 +31,8 @@ pub fn fuzz_websocket_deflate(input: &[u8]) {
         assert_eq!(decode(frames, read, limits, true), whole);
     }
 
-    let (text, mut deflated) = (String::from_utf8_lossy(bytes).into_owned(), Vec::new());
+    let text = String::from_utf8_lossy(bytes).into_owned();
+    let mut deflated = Vec::new();
     deflate(Some(&mut new_compressor()), text.as_bytes(), &mut deflated);
     let frames = compressed_frames(deflated.strip_suffix(&SYNC_TAIL).expect("deflate flushes"), read.min(125));
     let expected = if text.len() <= first_max { DecoderOutput::Text(text) } else { DecoderOutput::Fault(1009) };

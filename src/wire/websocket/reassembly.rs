@@ -51,9 +51,11 @@ impl ReassemblyBuffer {
         let mut buffer = [0; 2 << 10];
         loop {
             let inflater = self.inflater.get_or_insert_with(|| AssertUnwindSafe(Box::new(Decompress::new(false))));
-            let (read, written) = (inflater.total_in(), inflater.total_out());
+            let read = inflater.total_in();
+            let written = inflater.total_out();
             let status = inflater.decompress(piece, &mut buffer, FlushDecompress::None).map_err(|_| CORRUPT);
-            let (read, written) = ((inflater.total_in() - read) as usize, (inflater.total_out() - written) as usize);
+            let read = (inflater.total_in() - read) as usize;
+            let written = (inflater.total_out() - written) as usize;
             if status == Ok(Status::StreamEnd) {
                 // More blocks may follow one that is marked as the last (RFC 7692 §7.2.3.4).
                 inflater.reset(false);

@@ -49,7 +49,8 @@ impl Workload {
     pub fn start(relays: Vec<SocketAddr>) -> Self {
         let ledger = Arc::new(Ledger::default());
         let spawn = |client: fn(&Ledger, SocketAddr, usize) -> AttemptResult, index: usize| {
-            let (ledger, relays) = (Arc::clone(&ledger), relays.clone());
+            let ledger = Arc::clone(&ledger);
+            let relays = relays.clone();
             thread::spawn(move || {
                 for relay in relays.into_iter().cycle().skip(index).take_while(|_| !ledger.is_over.load(SeqCst)) {
                     let _then_the_next_relay = client(&ledger, relay, index);
@@ -68,7 +69,8 @@ impl Workload {
     pub fn await_progress(&mut self, is_healthy: impl Fn() -> bool) {
         let ledger = &self.ledger;
         let commands = || ledger.delivered_commands.lock().unwrap().len();
-        let (started, before) = (Instant::now(), commands());
+        let started = Instant::now();
+        let before = commands();
         let accepted = ledger.accepted.each_ref().map(|seq| seq.load(SeqCst));
         let has_passed =
             |received: &[AtomicU64; 2]| received.iter().zip(accepted).all(|(seq, old)| seq.load(SeqCst) > old + 3);
@@ -136,7 +138,8 @@ fn read_json(socket: &mut WebSocket<TcpStream>) -> AttemptResult<Value> {
 fn publish(ledger: &Ledger, relay: SocketAddr, session: usize) -> AttemptResult {
     let body = numbered_event(SESSIONS[session], ledger.accepted[session].load(SeqCst) + 1);
     let fields = [("Content-Type", "application/json"), ("Authorization", &format!("Bearer {TOKEN}"))];
-    let (mut stream, mut status) = (connect(relay)?, [0; 12]);
+    let mut stream = connect(relay)?;
+    let mut status = [0; 12];
     stream.write_all(&request("POST", "/events", &fields, body.as_bytes()))?;
     stream.read_exact(&mut status)?;
     assert!(status.ends_with(b"202") || status.ends_with(b"503"), "{}", status.escape_ascii());
@@ -146,7 +149,8 @@ fn publish(ledger: &Ledger, relay: SocketAddr, session: usize) -> AttemptResult 
 
 /// Resumes and reads for a while. A publisher's retry may repeat an event, but none may be skipped or come early.
 fn consume(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> AttemptResult {
-    let (mut socket, received) = (open_websocket(relay)?, &ledger.received[consumer]);
+    let mut socket = open_websocket(relay)?;
+    let received = &ledger.received[consumer];
     let from: Value = SESSIONS
         .iter()
         .zip(received)
@@ -169,7 +173,8 @@ fn consume(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> AttemptResult
 
 /// Like [`consume`], but names no session. NATS keeps every event of the run, so a gap notice is a violation too.
 fn consume_by_cursor(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> AttemptResult {
-    let (mut socket, mut cursor) = (open_websocket(relay)?, ledger.cursors[consumer].lock().unwrap());
+    let mut socket = open_websocket(relay)?;
+    let mut cursor = ledger.cursors[consumer].lock().unwrap();
     let subscribe = json!({ "type": "subscribe", "id": "a", "cursor": cursor.as_deref().unwrap_or("start") });
     socket.send(subscribe.to_string().into())?;
     let mut cursors_left = 10 << (4 * (consumer - POSITION_CONSUMERS));

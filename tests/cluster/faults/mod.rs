@@ -92,7 +92,8 @@ fn run_faults_on_three_servers(faults: &[Fault]) {
 fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<NatsProxy>], fleet: &mut RelayCluster) {
     use Fault::*;
     let cycle = faults.len() as u64;
-    let (rounds, seed): (u64, u64) = (number_from_env("CLUSTER_ROUNDS", cycle), number_from_env("CLUSTER_SEED", 1));
+    let rounds: u64 = number_from_env("CLUSTER_ROUNDS", cycle);
+    let seed: u64 = number_from_env("CLUSTER_SEED", 1);
     let mut generator = Random::new(seed);
     let mut random = |limit| generator.below(limit);
     let mut workload = fleet.start_workload();
@@ -100,8 +101,9 @@ fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<NatsProxy>],
         fleet.await_recovery(&mut workload);
         // After the first cycle, some faults outlast the election, membership and isolation timeouts.
         let longest_ms = if round >= cycle && random(4) == 0 { 18_000 } else { 3000 };
-        let (victim, time, directions) =
-            (random(3) as usize, Duration::from_millis(200 + random(longest_ms)), random(3));
+        let victim = random(3) as usize;
+        let time = Duration::from_millis(200 + random(longest_ms));
+        let directions = random(3);
         let server = victim % servers.len();
         let gaps: u64 = fleet.relays.iter().map(|relay| relay.metric("cluster_gaps", "")).sum();
         eprintln!("seed {seed}, round {round}: {fault:?} {victim} for {time:?}; stream gaps so far: {gaps}");

@@ -195,7 +195,8 @@ pub fn check_pages(model: &Model, listing: &ListRequest, pages: &[Value]) -> Che
 }
 
 fn check_session_facts(model: &Model, listing: &ListRequest, session: &str, oldest_page: &Value) -> CheckResult {
-    let (last, evicted) = (parse_position(&oldest_page["last"]), oldest_page["evicted"] == true);
+    let last = parse_position(&oldest_page["last"]);
+    let evicted = oldest_page["evicted"] == true;
     if !listing.view.token.read_grant().allows("session", session) {
         return check_equal("last and evicted of a hidden session", (last, evicted), (None, false));
     }

@@ -31,7 +31,8 @@ fn run_client(relay: &Relay, arguments: &[&str]) -> Vec<String> {
 #[ignore = "needs nats-server and libfaketime"]
 fn a_session_that_left_memory_is_replayed_and_listed() {
     for deployment in durable_deployments(&[]) {
-        let (relay, sent) = (&deployment.relay, numbered_events("s", 0..6));
+        let relay = &deployment.relay;
+        let sent = numbered_events("s", 0..6);
         let cursor = fetch_history(relay, &[("limit", "0")])["cursor"].take();
         relay.publish(&sent);
         relay.publish(&Vec::from_iter((0..501).map(|number| event(&format!("other {number}"), 0).build())));

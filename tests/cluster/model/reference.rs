@@ -75,7 +75,8 @@ impl Model {
             let held = self.retained_records(&event.session);
             let is_duplicate = held.iter().any(|record| record.event.id == event.id);
             let placement = event.position.or_else(|| self.highest_position(&event.session));
-            let (text, arrival) = (event.to_json_text(), self.end_cursor());
+            let text = event.to_json_text();
+            let arrival = self.end_cursor();
             self.records.push(Record { event: event.clone(), text, arrival, placement, is_duplicate, is_lost: false });
             if !is_duplicate {
                 written.insert(&event.session);

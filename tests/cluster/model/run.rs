@@ -31,7 +31,8 @@ pub fn settings(store: Store, shape: ProcessSettings) -> Vec<(&'static str, usiz
 
 #[allow(clippy::print_stderr, reason = "the operations explain a failure")]
 pub fn run(deployment: Deployment, operations: &[Operation]) {
-    let (store, path) = (deployment.store, deployment.directory.join("operations.txt"));
+    let store = deployment.store;
+    let path = deployment.directory.join("operations.txt");
     eprintln!("the operations on {store:?} are listed in {}", path.display());
     let mut journal = File::create(path).unwrap();
     let mut run = Run { deployment, model: Model::new(store), cursors: Vec::new() };

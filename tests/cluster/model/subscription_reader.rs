@@ -58,7 +58,8 @@ impl SubscriptionReader {
 
     /// Reads until the items satisfy `is_enough`, or the replay ends.
     pub fn read_until(&mut self, is_enough: impl Fn(&[ReceivedItem]) -> bool) -> Vec<ReceivedItem> {
-        let (mut items, began) = (Vec::new(), Instant::now());
+        let mut items = Vec::new();
+        let began = Instant::now();
         while items.last() != Some(&ReceivedItem::End) && !is_enough(&items) {
             assert!(began.elapsed() < 3 * DEADLINE, "the stream does not deliver what is expected");
             match self.items.pop_front() {

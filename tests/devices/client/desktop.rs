@@ -50,7 +50,8 @@ impl Desktop {
 
     /// Answers an `rpc.request`, for good.
     pub fn send_final_reply(&mut self, request: &Value, result: &Value) {
-        let (id, route) = (&request["id"], &request["route"]);
+        let id = &request["id"];
+        let route = &request["route"];
         let reply = json!({"type": "rpc.response", "id": id, "route": route, "final": true, "result": result});
         self.replies.push_back(reply.to_string());
     }

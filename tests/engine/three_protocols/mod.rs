@@ -43,7 +43,9 @@ fn start_with(cores: usize, token: Option<&str>, limits: Limits) -> (Server, Cal
         let relay = Relay::new(core, Arc::clone(&shared), metrics.core(usize::from(core.0)));
         let notes = Notes::new(1000);
         let record = |name| (name, Arc::clone(&record));
-        let (first, second, third) = (record("relay"), record("notes"), record("chat"));
+        let first = record("relay");
+        let second = record("notes");
+        let third = record("chat");
         let protocols = Protocols::new(
             RecordingProtocol { name: first.0, record: first.1, protocol: relay },
             RecordingProtocol { name: second.0, record: second.1, protocol: notes },

@@ -36,7 +36,8 @@ enum ReadState {
 fn decode_in_pieces(input: &[u8], lengths: &[usize]) -> Vec<DecodedItem> {
     let mut seen = Vec::new();
     let mut reading = ReadState::Head(HeadSearch::default());
-    let (mut start, mut end) = (0, 0);
+    let mut start = 0;
+    let mut end = 0;
     let mut lengths = lengths.iter().cycle();
     loop {
         let piece = &input[start..end];

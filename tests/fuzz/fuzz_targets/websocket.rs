@@ -33,7 +33,8 @@ fuzz_target!(|input: &[u8]| {
 
 fn decode<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<DecodedItem> {
     let mut decoder = MessageDecoder::new(MESSAGE_BYTES_MAX, FIRST_BYTES_MAX, FRAGMENTS_MAX);
-    let (mut all, mut came) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut came = 0;
     for chunk in chunks {
         let mut chunk = chunk.to_vec();
         came += chunk.len();

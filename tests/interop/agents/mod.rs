@@ -199,7 +199,8 @@ fn add_settings(home: &TempHome, directory: &str, mut settings: Value) {
 
 /// Makes a terminal look as if its last input was `seconds` ago. `name_file` holds the output of `tty`.
 pub fn set_terminal_idle(name_file: &Path, seconds: u32) {
-    let (device, time) = (fs::read_to_string(name_file).unwrap(), format!("{seconds} seconds ago"));
+    let device = fs::read_to_string(name_file).unwrap();
+    let time = format!("{seconds} seconds ago");
     assert!(Command::new("touch").args(["-acd", &time, device.trim()]).status().unwrap().success());
 }
 
@@ -224,7 +225,8 @@ impl ScriptedModel {
     /// Starts the server. A request for which `script` has no reply waits for the next call of [`Self::reply`].
     pub fn start(script: fn(&Value) -> Option<ModelReply>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, (replies, queued)) = (listener.local_addr().unwrap(), mpsc::channel());
+        let address = listener.local_addr().unwrap();
+        let (replies, queued) = mpsc::channel();
         thread::spawn(move || {
             for mut connection in listener.incoming().map(Result::unwrap) {
                 let reply = script(&read_request(&connection)).or_else(|| queued.recv().ok());
@@ -363,7 +365,8 @@ impl TerminalAgent {
 }
 
 fn response_command(question: &Value, purpose: &str) -> EventBuilder {
-    let (session, id) = (question["session"].as_str().unwrap(), question["id"].as_str().unwrap());
+    let session = question["session"].as_str().unwrap();
+    let id = question["id"].as_str().unwrap();
     command("control.attention.respond", session).id(&format!("{purpose}-{id}")).string_field("subject", id)
 }
 

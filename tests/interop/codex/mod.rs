@@ -168,7 +168,8 @@ fn hook_trust_settings(home: &TempHome) -> String {
 /// Starts a model that asks for one command and then ends its turn. Returns its address, and the results of commands.
 fn start_model() -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, (sender, outputs)) = (listener.local_addr().unwrap(), mpsc::channel());
+    let address = listener.local_addr().unwrap();
+    let (sender, outputs) = mpsc::channel();
     thread::spawn(move || {
         for mut connection in listener.incoming().map(Result::unwrap) {
             let request = read_request(&connection);

@@ -32,7 +32,8 @@ fn a_teammate_approves_through_single_sign_on_but_other_teams_and_origins_cannot
 
 fn check_team_approval() {
     assert_isolated();
-    let (server, developer) = (TempHome::new(), TempHome::new());
+    let server = TempHome::new();
+    let developer = TempHome::new();
     let mut deployment = Deployment::start(&server.0, HOOK_TOKEN);
     install_hooks(&developer);
     let (model, _tool_outputs) = start_model();

@@ -25,7 +25,8 @@ const READ_DASHBOARDS: &str = "[...document.querySelectorAll('iframe')].map(({ t
 
 /// Returns the documents of a website: each dashboard for each route, and last a page that has them all in frames.
 fn website_documents(sites: &[RelaySite]) -> Vec<String> {
-    let (mut documents, mut frames) = (Vec::new(), String::from("<!doctype html>"));
+    let mut documents = Vec::new();
+    let mut frames = String::from("<!doctype html>");
     for page in MANUAL_PAGES {
         let dashboard = tool::manual_code_block(page, "html");
         assert!(dashboard.contains("http://127.0.0.1:8787"), "{dashboard}");
@@ -42,7 +43,8 @@ fn website_documents(sites: &[RelaySite]) -> Vec<String> {
 /// Serves each document under its index until the process ends.
 fn serve(documents: Vec<String>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, documents) = (listener.local_addr().unwrap(), Arc::new(documents));
+    let address = listener.local_addr().unwrap();
+    let documents = Arc::new(documents);
     thread::spawn(move || {
         for mut client in listener.incoming().map_while(Result::ok) {
             let documents = Arc::clone(&documents);

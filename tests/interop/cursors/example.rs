@@ -69,14 +69,16 @@ impl Ledger {
 #[ignore = "needs Python"]
 fn the_example_gets_every_event_when_it_or_a_relay_with_history_crashes() {
     let python = python::interpreter();
-    let (port, directory) = (free_port(), scratch_directory("follow"));
+    let port = free_port();
+    let directory = scratch_directory("follow");
     let start_relay = || {
         Relay::start(|options| {
             options.token("sesame").env("AEP_PORT", port);
             options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.join("data").display());
         })
     };
-    let (mut relay, mut ledger) = (start_relay(), Ledger::default());
+    let mut relay = start_relay();
+    let mut ledger = Ledger::default();
     let wire = Proxy::with_small_buffer(relay.address());
     let mut command = example_command(&python, &relay, wire.address, &directory);
     ledger.publish(&relay, &numbered_events("old", 0..10));
@@ -118,7 +120,8 @@ fn the_example_reports_a_gap_and_exits_on_a_wrong_token() {
     File::create(directory.join("cursor.txt")).unwrap();
     // The second relay does not know the cursor that the first one issued.
     for expects_gap in [false, true] {
-        let (relay, mut ledger) = (Relay::start_default(), Ledger::default());
+        let relay = Relay::start_default();
+        let mut ledger = Ledger::default();
         let mut command = example_command(&python, &relay, relay.address(), &directory);
         let mut program = Program::start(command.stderr(File::create(&errors).unwrap()));
         for seq in 0..3 {

@@ -83,7 +83,8 @@ impl<F: FnMut() -> Vec<ClientView>> FaultScenario<F> {
         let replays = |sites: &[RelaySite; 2]| sites.each_ref().map(|site| site.relay.metric("replays", ""));
         let before = replays(&self.sites);
         self.sites.iter().flat_map(RelaySite::fault_proxies).for_each(|wire| wire.hold_traffic(true, true));
-        let (batch, mut published) = ((BODY_BYTES / BURST_EVENT_BYTES) as u64, 0);
+        let batch = (BODY_BYTES / BURST_EVENT_BYTES) as u64;
+        let mut published = 0;
         while replays(&self.sites).iter().zip(before).any(|(now, before)| now - before < clients) {
             assert!(published < 2000, "60 MB did not fill the clients' queues");
             let events = self.add_expected_events("stall", published..published + batch, BURST_EVENT_BYTES);

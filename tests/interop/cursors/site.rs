@@ -24,10 +24,12 @@ pub struct RelaySite {
 
 impl RelaySite {
     pub fn start(compression: &'static str) -> Self {
-        let (port, directory) = (free_port(), scratch_directory("cursors"));
+        let port = free_port();
+        let directory = scratch_directory("cursors");
         let relay = start_relay(compression, port, &directory);
         let caddy = DefaultProxy::caddy(&relay);
-        let (direct, proxied) = (Proxy::with_small_buffer(relay.address()), Proxy::with_small_buffer(caddy.address()));
+        let direct = Proxy::with_small_buffer(relay.address());
+        let proxied = Proxy::with_small_buffer(caddy.address());
         Self { relay, direct, proxied, compression, port, directory, _caddy: caddy }
     }
 

@@ -13,7 +13,8 @@ fn check_fixtures(agent: &'static str, count: usize, corrections: &Value) {
     assert_eq!(cases.len(), count);
     let setup = HookFixture::new(agent);
     for (name, case) in cases {
-        let (mut input, expected) = (case["input"].clone(), corrections.get(name).unwrap_or(&case["expected"]));
+        let mut input = case["input"].clone();
+        let expected = corrections.get(name).unwrap_or(&case["expected"]);
         input["session_id"] = name.as_str().into();
         assert_eq!(setup.start_hook(&input, &["--wait=1ms"]).finish()[0], "");
         let Some(event) = setup.events().into_iter().find(|event| event["session"] == *name) else {
@@ -75,7 +76,8 @@ fn event_types(events: &[Value]) -> String {
 #[ignore = "needs Python and unpublished test data"]
 fn payloads_recorded_from_qwen_code_make_one_run_per_prompt() {
     let events = replay_recording("qwen-code");
-    let (asks, end) = ("run.started attention.requested attention.timeout", "run.finished progress.status");
+    let asks = "run.started attention.requested attention.timeout";
+    let end = "run.finished progress.status";
     let runs = format!("{asks} tool.requested tool.completed {end}");
     let unfinished = "run.started tool.requested progress.status run.cancelled";
     assert_eq!(event_types(&events), format!("session.started {runs} {asks} {end} {runs} {unfinished} session.ended"));
@@ -117,7 +119,8 @@ fn qwen_code_and_gemini_cli_reveal_no_content_at_metadata_and_no_secret_at_redac
         let setup = HookFixture::new(agent);
         ["--capture=metadata", "--capture=redacted"].iter().for_each(|level| setup.run_hook(&input, &[level]));
         let events: Vec<String> = setup.events().iter().map(Value::to_string).collect();
-        let (metadata, redacted) = (&events[0], events.last().unwrap());
+        let metadata = &events[0];
+        let redacted = events.last().unwrap();
         assert!(
             !metadata.contains("PRIVATE") && redacted.contains("PRIVATE") && !redacted.contains("hunter2"),
             "{events:?}"

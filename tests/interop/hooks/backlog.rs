@@ -193,7 +193,8 @@ fn a_question_whose_hook_gives_up_behind_the_backlog_arrives_expired() {
     drop((release, stalled));
     assert_eq!(slow.finish(), ["", ""]);
     setup.run_hook(&tool_call_input(1), &[&proxy.flag]);
-    let (question, end) = (live.next_message().json(), live.next_message().json());
+    let question = live.next_message().json();
+    let end = live.next_message().json();
     assert!(question["data"]["expires_at"].as_str().unwrap() <= question["time"].as_str().unwrap(), "{question}");
     assert_eq!(end["data"]["respond_via"], json!(["oob"]));
 }

@@ -22,7 +22,8 @@ fn installing_keeps_other_settings_and_can_be_repeated_and_undone() {
         format!(" {{\"hooks\": {{\"PreToolUse\": [{own}], \"Other\": []}}, \"model\": \"m\"}}\n"),
     ] {
         let home = TempHome::new();
-        let (link, path) = (home.0.join(".claude/settings.json"), home.0.join("dotfile.json"));
+        let link = home.0.join(".claude/settings.json");
+        let path = home.0.join("dotfile.json");
         fs::create_dir(home.0.join(".claude")).unwrap();
         fs::write(&path, &original).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
@@ -117,7 +118,8 @@ fn comments_between_any_two_tokens_survive_installing_and_uninstalling() {
                 .map(|styles| (source, styles))
         }) {
             let mut scanner = jsonc_parser::Scanner::new(source, &<_>::default());
-            let (mut commented, mut number) = (String::new(), 1000);
+            let mut commented = String::new();
+            let mut number = 1000;
             while scanner.scan().unwrap().is_some() {
                 commented += &source[scanner.token_start()..scanner.token_end()];
                 commented += &styles[number % styles.len()].replace('N', &number.to_string());

@@ -24,7 +24,9 @@ fn the_codex_fixtures_pass() {
     assert_eq!(cases.len(), 11);
     let setup = HookFixture::new("codex");
     for case in cases {
-        let (input, expected, before) = (&case["input"], &case["expected"], setup.events().len());
+        let input = &case["input"];
+        let expected = &case["expected"];
+        let before = setup.events().len();
         assert_eq!(setup.start_hook(input, &["--wait=1ms"]).finish()[0], "");
         let events = setup.events().split_off(before);
         let Some(event) = events.first() else {
@@ -45,7 +47,8 @@ fn the_codex_fixtures_pass() {
 fn the_claude_code_fixtures_pass() {
     let fixtures = require::data("agent-hooks/claude-code.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
-    let (questions, elicitation) = (&fixtures["ask_user_question"], &fixtures["elicitation"]);
+    let questions = &fixtures["ask_user_question"];
+    let elicitation = &fixtures["elicitation"];
     let asks =
         hook_input("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": questions["input"]}));
     // The order of a schema's properties is the order of the form, and `Value` would sort them.
@@ -94,7 +97,8 @@ fn payloads_recorded_from_codex_become_linked_events() {
 fn claude_code_hooks_reveal_content_only_as_the_capture_level_allows() {
     let private = "PRIVATE password=hunter2";
     let tool = |name: &str, mut members: Value| {
-        (members["tool_name"], members["tool_use_id"]) = ("Bash".into(), "toolu_1".into());
+        members["tool_name"] = "Bash".into();
+        members["tool_use_id"] = "toolu_1".into();
         members["tool_input"] = json!({"command": private, "env": {"API_KEY": "hunter2"}});
         hook_input(name, members)
     };

@@ -192,7 +192,8 @@ impl HookFixture {
 
 /// Returns a payload of the session `s`.
 fn hook_input(name: &str, mut members: Value) -> Value {
-    (members["hook_event_name"], members["session_id"]) = (name.into(), "s".into());
+    members["hook_event_name"] = name.into();
+    members["session_id"] = "s".into();
     members
 }
 

@@ -122,7 +122,8 @@ fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
     let setup = HookFixture::new("codex");
     let arguments = AgentInput::TerminalWith("'fix the exec call'");
     let mut agent = SimulatedAgent::start(&setup, "codex", &arguments, "TEST_AEP_FALLBACKS=1");
-    let (path, mut input) = (setup.home.0.join("transcript"), permission_request("ls"));
+    let path = setup.home.0.join("transcript");
+    let mut input = permission_request("ls");
     fs::write(&path, json!({"type": "session_meta", "payload": {"originator": "codex-tui"}}).to_string()).unwrap();
     input["transcript_path"] = json!(path);
     agent.set_idle(0);
@@ -212,7 +213,8 @@ fn the_latest_turn_context_decides_whether_a_person_reviews_a_request() {
         let payload = json!({"approvals_reviewer": reviewer, "approval_policy": policy});
         format!("{}\n", json!({"type": "turn_context", "payload": payload}))
     };
-    let (automatic, user) = (context("auto_review", json!("on-request")), context("user", json!("on-request")));
+    let automatic = context("auto_review", json!("on-request"));
+    let user = context("user", json!("on-request"));
     let output = |bytes: usize| format!("{}\n", json!({"type": "response_item", "payload": "x".repeat(bytes)}));
     let nested = format!("{{\"type\":\"event_msg\",\"payload\":{}}}\n", automatic.trim());
     let setup = HookFixture::new("codex");

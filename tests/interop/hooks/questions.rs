@@ -67,7 +67,8 @@ fn a_text_that_is_cut_inside_an_emoji_is_unescaped_and_masked() {
         permission_request(text),
         hook_input("PermissionRequest", asked),
     ] {
-        let (before, input) = (setup.events().len(), input.to_string().replace("CUT", r"\ud83d"));
+        let before = setup.events().len();
+        let input = input.to_string().replace("CUT", r"\ud83d");
         HookProcess::start(&mut setup.hook_command(&["--capture=redacted", "--wait=1ms"]), &input).finish();
         let published = json!(setup.events()[before..]).to_string();
         let expected = json!("echo \"a\"\ntoken=[REDACTED:secret] \u{fffd}").to_string();
@@ -238,7 +239,8 @@ fn a_denial_ends_the_call_that_the_question_was_about() {
     setup.answer(&question, &json!({"option": "deny"}));
     assert_eq!(waiting.output()["decision"]["behavior"], "deny");
     let events = setup.events();
-    let (requested, denied) = (&events[0], events.last().unwrap());
+    let requested = &events[0];
+    let denied = events.last().unwrap();
     assert_eq!((&question["cause"], &denied["cause"]), (&requested["id"], &requested["id"]));
     assert_eq!((&denied["type"], &denied["data"]["tool"]), (&"tool.denied".into(), &requested["data"]["tool"]));
     setup.assert_schemas();

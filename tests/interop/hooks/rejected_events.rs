@@ -83,7 +83,8 @@ fn an_invalid_event_does_not_block_the_events_behind_it() {
 
 #[test]
 fn events_are_kept_while_a_proxy_refuses_every_request() {
-    let (setup, status) = (HookFixture::new("codex"), Arc::new(AtomicU32::new(0)));
+    let setup = HookFixture::new("codex");
+    let status = Arc::new(AtomicU32::new(0));
     let shared = Arc::clone(&status);
     let proxy = Proxy::start(&setup, move |_| Some(shared.load(Ordering::Relaxed) as u16).filter(|status| *status > 0));
     for (number, refusal) in [400, 401, 403, 404, 500, 502, 503, 429].into_iter().enumerate() {
@@ -114,8 +115,10 @@ fn a_rate_limit_does_not_keep_the_backlog_from_passing_a_forbidden_event() {
 
 #[test]
 fn the_backlog_passes_a_forbidden_event_although_each_refused_batch_causes_a_long_retry_after() {
-    let (setup, health_checks) = (HookFixture::new("codex"), Arc::new(AtomicU32::new(0)));
-    let (shared, refused_events) = (Arc::clone(&health_checks), AtomicU32::new(0));
+    let setup = HookFixture::new("codex");
+    let health_checks = Arc::new(AtomicU32::new(0));
+    let shared = Arc::clone(&health_checks);
+    let refused_events = AtomicU32::new(0);
     let proxy = Proxy::start(&setup, move |request| {
         if request.starts_with("GET /healthz") {
             shared.fetch_add(1, Ordering::Relaxed);
@@ -140,7 +143,8 @@ fn the_backlog_passes_a_forbidden_event_although_each_refused_batch_causes_a_lon
 
 #[test]
 fn a_background_process_sends_a_question_after_a_proxy_has_answered_404() {
-    let (setup, posts) = (HookFixture::new("codex"), AtomicU32::new(0));
+    let setup = HookFixture::new("codex");
+    let posts = AtomicU32::new(0);
     // The first request is the hook's, and the second is the background process's.
     let is_down = move |request: &str| request.starts_with("POST") && posts.fetch_add(1, Ordering::Relaxed) < 2;
     let proxy = Proxy::start(&setup, move |request| is_down(request).then_some(404));
@@ -151,7 +155,8 @@ fn a_background_process_sends_a_question_after_a_proxy_has_answered_404() {
 
 #[test]
 fn an_open_question_survives_a_restart_behind_a_proxy_that_answers_404() {
-    let (mut setup, sockets) = (HookFixture::new("codex"), Arc::new(AtomicU32::new(0)));
+    let mut setup = HookFixture::new("codex");
+    let sockets = Arc::new(AtomicU32::new(0));
     let shared = Arc::clone(&sockets);
     let proxy = Proxy::start(&setup, move |request| {
         shared.fetch_add(request.starts_with("GET /socket").into(), Ordering::Relaxed);

@@ -150,7 +150,8 @@ fn a_monitor_that_has_outlived_an_upgrade_leaves_the_newer_state_unchanged() {
     let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     agent.run_hook(&prompt_input("s"));
-    let (path, state) = (session_files(&setup, "json").remove(0), r#"{"format":"newer"}"#);
+    let path = session_files(&setup, "json").remove(0);
+    let state = r#"{"format":"newer"}"#;
     fs::write(&path, state).unwrap();
     wait_until_no_monitor_runs(&setup);
     assert_eq!(fs::read_to_string(path).unwrap(), state);

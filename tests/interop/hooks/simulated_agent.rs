@@ -50,7 +50,8 @@ impl SimulatedAgent {
         script.args(["-qfec", &line, "/dev/null"]).current_dir(&directory).env("AEP_TOKEN", TOKEN);
         let terminal = script.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         let commands = File::options().write(true).open(directory.join("commands")).unwrap();
-        let (relay, url) = (env!("CARGO_BIN_EXE_aep-relay"), setup.relay.address());
+        let relay = env!("CARGO_BIN_EXE_aep-relay");
+        let url = setup.relay.address();
         let hook = format!("{variables} setsid -w '{relay}' hook {} --url=http://{url} {PATIENT}", setup.agent);
         Self { terminal, commands, directory, hook }
     }

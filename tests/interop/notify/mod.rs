@@ -140,7 +140,8 @@ impl ReceivedPost {
 /// Starts a webhook receiver whose requests the test answers.
 fn start_receiver() -> (SocketAddr, Receiver<ReceivedPost>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, (sender, posts)) = (listener.local_addr().unwrap(), mpsc::channel());
+    let address = listener.local_addr().unwrap();
+    let (sender, posts) = mpsc::channel();
     thread::spawn(move || {
         for connection in listener.incoming().map(Result::unwrap) {
             let mut reader = BufReader::new(&connection);
@@ -191,11 +192,13 @@ fn run_failed_event(session: &str, seq: u64) -> String {
 #[ignore = "needs ntfy"]
 fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     require::program("ntfy");
-    let (relay, ntfy_address) = (start_relay(), free_address());
+    let relay = start_relay();
+    let ntfy_address = free_address();
     let started = agent_event("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
     relay.publish(&[started, question("earlier", 0), answered_event("earlier", 1), run_failed_event("earlier", 2)]);
     let file = scratch_path("state");
-    let (to, state) = (format!("http://{ntfy_address}/agents"), format!("--state={}", file.display()));
+    let to = format!("http://{ntfy_address}/agents");
+    let state = format!("--state={}", file.display());
     let arguments = ["--format=ntfy", "--link=https://relay.example/aep/", "--after=0", &state];
     let notify = NotifyProcess::start(&relay, &to, &arguments);
 
@@ -234,9 +237,12 @@ fn answered_event(session: &str, seq: u64) -> String {
 #[ignore = "needs ntfy"]
 fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_restart() {
     require::program("ntfy");
-    let (relay, ntfy_address, file) = (start_relay(), free_address(), scratch_path("state"));
+    let relay = start_relay();
+    let ntfy_address = free_address();
+    let file = scratch_path("state");
     let mut ntfy = Ntfy::start(ntfy_address);
-    let (to, state) = (format!("http://{ntfy_address}/agents"), format!("--state={}", file.display()));
+    let to = format!("http://{ntfy_address}/agents");
+    let state = format!("--state={}", file.display());
     let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
     let notify = start();
     relay.publish(&[question("single", 0)]);
@@ -265,8 +271,11 @@ fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_resta
 #[test]
 #[ignore = "slow"]
 fn a_hung_or_failed_clear_request_delays_no_message_and_a_rejected_one_is_dropped() {
-    let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch_path("state"));
-    let (to, state) = (format!("http://:key@{address}/ntfy/hush?a=1"), format!("--state={}", file.display()));
+    let relay = start_relay();
+    let (address, posts) = start_receiver();
+    let file = scratch_path("state");
+    let to = format!("http://:key@{address}/ntfy/hush?a=1");
+    let state = format!("--state={}", file.display());
     let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
     let notify = start();
     relay.publish(&[question("s", 0)]);
@@ -300,8 +309,11 @@ fn a_hung_or_failed_clear_request_delays_no_message_and_a_rejected_one_is_droppe
 
 #[test]
 fn a_state_file_from_an_earlier_release_still_loads() {
-    let (relay, (address, posts), file) = (start_relay(), start_receiver(), scratch_path("state"));
-    let (to, state) = (format!("http://{address}/agents"), format!("--state={}", file.display()));
+    let relay = start_relay();
+    let (address, posts) = start_receiver();
+    let file = scratch_path("state");
+    let to = format!("http://{address}/agents");
+    let state = format!("--state={}", file.display());
     let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", &state]);
     start().stop();
     let saved: Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
@@ -321,7 +333,8 @@ fn a_state_file_from_an_earlier_release_still_loads() {
 
 #[test]
 fn slack_gets_agent_text_as_plain_text_after_its_retry_delay() {
-    let (relay, (address, posts)) = (start_relay(), start_receiver());
+    let relay = start_relay();
+    let (address, posts) = start_receiver();
     let to = format!("http://ada:p%40ss+@{address}/services/T0/B0/hush?key=1");
     let arguments = ["--format=slack", "--link=https://relay.example", "--capture=redacted", "--finished"];
     let mut notify = NotifyProcess::start(&relay, &to, &arguments);
@@ -351,8 +364,10 @@ fn slack_gets_agent_text_as_plain_text_after_its_retry_delay() {
 #[ignore = "needs Python"]
 fn webhooks_are_signed_and_resume_in_order() {
     let python = python::interpreter();
-    let (relay, (address, posts)) = (start_relay(), start_receiver());
-    let (to, state) = (format!("http://{address}/hook"), format!("--state={}", scratch_path("state").display()));
+    let relay = start_relay();
+    let (address, posts) = start_receiver();
+    let to = format!("http://{address}/hook");
+    let state = format!("--state={}", scratch_path("state").display());
 
     let notify = NotifyProcess::start(&relay, &to, &["--format=json", "--after=0"]);
     relay.publish(&[agent_event("s", 0, "run.started", json!({})), question("s", 1)]);
@@ -418,7 +433,8 @@ fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_4
 
 #[test]
 fn an_event_that_the_webhook_refuses_does_not_hold_up_later_ones() {
-    let (relay, (address, posts)) = (start_relay(), start_receiver());
+    let relay = start_relay();
+    let (address, posts) = start_receiver();
     let _notify = NotifyProcess::start(&relay, &format!("http://{address}/"), &["--format=json", "--after=0"]);
     relay.publish(&[run_failed_event("s", 0), question("s", 1)]);
     let ids = ["422 Unprocessable", "200 OK", "200 OK"]
@@ -428,7 +444,8 @@ fn an_event_that_the_webhook_refuses_does_not_hold_up_later_ones() {
 
 #[test]
 fn questions_are_not_held_from_a_failed_message_until_one_is_delivered() {
-    let (relay, (address, posts)) = (start_relay(), start_receiver());
+    let relay = start_relay();
+    let (address, posts) = start_receiver();
     let file = scratch_path("state");
     let state = format!("--state={}", file.display());
     let arguments = ["--format=slack", "--link=https://relay.example", "--after=0", &state];
@@ -483,8 +500,8 @@ fn invalid_settings_are_explained_without_showing_secrets() {
 #[test]
 #[ignore = "slow"]
 fn a_stored_session_is_named_without_a_replay_of_the_history() {
-    let (relay, (address, posts)) =
-        (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions().env("AEP_CORES", 1)), start_receiver());
+    let relay = Relay::start(|options| _ = options.token(TOKEN).with_old_sessions().env("AEP_CORES", 1));
+    let (address, posts) = start_receiver();
     let started = |seq, data| agent_event("s", seq, "session.started", json!({ "data": data }));
     relay.publish(&[
         started(0, json!({"label": "first"})),
@@ -508,8 +525,8 @@ fn a_stored_session_is_named_without_a_replay_of_the_history() {
 
 #[test]
 fn a_recent_session_keeps_its_name_after_its_start_is_removed() {
-    let (relay, (address, posts)) =
-        (Relay::start(|options| _ = options.token(TOKEN).with_old_sessions()), start_receiver());
+    let relay = Relay::start(|options| _ = options.token(TOKEN).with_old_sessions());
+    let (address, posts) = start_receiver();
     relay.publish(&[agent_event("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
     let _notify = NotifyProcess::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
     assert_eq!(relay.request("DELETE", "/history?session=s", &[], b"").status, 200);

@@ -133,7 +133,8 @@ fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
             socket.bind(&SocketAddr::from(([127, 0, 0, 2], 0)).into()).unwrap();
             socket.connect(&proxy.address.into()).unwrap();
             socket.set_read_timeout(Some(DEADLINE)).unwrap();
-            let (forged, mut status) = (format!("192.0.2.{index}"), [0; 12]);
+            let forged = format!("192.0.2.{index}");
+            let mut status = [0; 12];
             (&socket).write_all(&request("GET", "/stream", &[fields[1], ("X-Forwarded-For", &forged)], b"")).unwrap();
             (&socket).read_exact(&mut status).unwrap();
             assert_eq!(&status[9..], if index < 32 { b"200" } else { b"429" });

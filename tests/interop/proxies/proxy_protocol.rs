@@ -119,12 +119,14 @@ fn header_may_be_split_and_a_bad_or_truncated_one_ends_only_its_connection() {
             // Lets the relay read most pieces separately.
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
-        let (_already_reset, mut answer) = (socket.shutdown(std::net::Shutdown::Write), String::new());
+        let _already_reset = socket.shutdown(std::net::Shutdown::Write);
+        let mut answer = String::new();
         let end = socket.read_to_string(&mut answer).map_err(|error| error.kind());
         assert!(matches!(end, Ok(_) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
         answer
     };
-    let (header, health) = (&b"PROXY TCP4 192.0.2.1 192.0.2.2 7 443\r\n"[..], request("GET", "/healthz", &[], b""));
+    let header = &b"PROXY TCP4 192.0.2.1 192.0.2.2 7 443\r\n"[..];
+    let health = request("GET", "/healthz", &[], b"");
     assert_eq!(exchange(&header[..20], 99), "");
     assert_eq!(exchange(b"PROXY TCP4 nonsense\r\n", 99), "");
     wait_until("the cause is logged", || relay.stderr().contains("malformed"));

@@ -247,10 +247,8 @@ fn all_retained_events_can_be_replayed_without_naming_their_sessions() {
 fn a_consumer_of_thousands_of_sessions_gets_the_questions_that_it_missed_while_disconnected() {
     let python = interpreter();
     let relay = Relay::start(|options| _ = options.with_old_sessions().env("AEP_CORES", 4));
-    let (wire, active) = (
-        Proxy::with_small_buffer(relay.address()),
-        preloaded_history::COUNT - preloaded_history::BATCH..preloaded_history::COUNT,
-    );
+    let wire = Proxy::with_small_buffer(relay.address());
+    let active = preloaded_history::COUNT - preloaded_history::BATCH..preloaded_history::COUNT;
     let mut command =
         consumer_command(&python, &relay, "blocking", preloaded_history::COUNT + active.len(), Some(&json!("all")));
     let mut program = Program::start(command.env("RELAY_URL", format!("http://{}", wire.address)));

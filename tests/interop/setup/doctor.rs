@@ -158,7 +158,8 @@ fn doctor_reports_a_notifier_that_receives_events_but_sends_nothing() {
 #[ignore = "needs ntfy"]
 fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     require::program("ntfy");
-    let (machine, ntfy_address) = (Machine::new(), free_address());
+    let machine = Machine::new();
+    let ntfy_address = free_address();
     let expect_problem = |explanation: &str| expect_failure(machine.run(&["doctor"]), explanation);
     // Checks a problem that one file causes, and restores the file.
     let with_file = |path: &str, text: &str, explanation: &str| {
@@ -195,7 +196,8 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     fs::copy(config.join("token"), config.join("first-token")).unwrap();
     let _relay = machine.start_relay(&printed.replace("aep-relay/token", "aep-relay/first-token"));
     with_file(".config/aep-relay/token", "a-new-token", "started with an older token");
-    let (path, settings) = (".qwen/settings.json", machine.read(".qwen/settings.json"));
+    let path = ".qwen/settings.json";
+    let settings = machine.read(".qwen/settings.json");
     with_file(path, "{}", "qwen-code has no hooks");
     with_file(path, &settings.replace("\"PermissionRequest\"", "\"Other\""), "lacks the hook PermissionRequest");
     with_file(path, &settings.replacen('{', "{\"disableAllHooks\": true,", 1), "Remove the setting disableAllHooks");

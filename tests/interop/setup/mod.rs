@@ -81,7 +81,8 @@ impl Machine {
 
     /// Returns the text of every file in the home directory, or the target of a symbolic link.
     fn files(&self) -> BTreeMap<PathBuf, String> {
-        let (mut files, mut pending) = (BTreeMap::new(), vec![self.home.0.clone()]);
+        let mut files = BTreeMap::new();
+        let mut pending = vec![self.home.0.clone()];
         while let Some(path) = pending.pop() {
             if path.is_dir() {
                 pending.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
@@ -128,7 +129,8 @@ fn setup_lists_every_file_that_it_changes_and_remove_undoes_them() {
     let machine = Machine::new();
     let settings = "{\n  // The fast one.\n  \"model\": \"m\" // for now\n}\n";
     fs::write(machine.home.0.join(".qwen/settings.json"), settings).unwrap();
-    let (before, notify) = (machine.files(), "--notify=https://ntfy.example/secret-topic");
+    let before = machine.files();
+    let notify = "--notify=https://ntfy.example/secret-topic";
 
     let planned = machine.set_up(&[notify, "--dry-run"]);
     assert_eq!(machine.files(), before);
@@ -195,7 +197,8 @@ fn existing_hooks_keep_their_flags_and_hooks_for_another_relay_are_left_alone() 
         |arguments: &[&str]| expect_success(machine.run(&[&["hook", "install", "--no-check"], arguments].concat()));
     install(&["qwen-code", &machine.port_flag(), "--wait-unattended=1s", "--machine", "Ada's laptop"]);
     install(&["claude-code", "--url=https://team.example", "--session-prefix=pay-"]);
-    let (token, team) = (machine.token(), machine.read(".claude/settings.json"));
+    let token = machine.token();
+    let team = machine.read(".claude/settings.json");
 
     let printed = machine.set_up(&[]);
     assert!(
@@ -284,7 +287,8 @@ fn only_the_users_own_settings_file_can_change_the_address_that_the_relay_listen
 
 #[test]
 fn invalid_choices_are_explained_and_change_nothing() {
-    let (machine, other) = (Machine::new(), Relay::start_default());
+    let machine = Machine::new();
+    let other = Relay::start_default();
     let taken = format!("--port={}", other.address().port());
     for (flags, explanation) in [
         (&["--notify=ntfy.example/topic"][..], "not a valid URL"),
@@ -387,7 +391,8 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
 fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
     let machine = Machine::new();
     let _relay = machine.start_relay(&machine.set_up(&[&format!("--hook-flags={PATIENT}")]));
-    let (open, closed) = (Relay::start_default(), free_address());
+    let open = Relay::start_default();
+    let closed = free_address();
     let protected = Relay::start(|options| {
         options.token("another-token");
     });

@@ -42,7 +42,8 @@ fn a_card_highlights_the_command_warns_of_masks_and_shows_the_whole_prompt() {
     };
     let range = |command: &str| json!({"command_range": [29, 29 + command.chars().count()]});
 
-    let (command, mask) = ("KEY=[REDACTED:secret] ./deploy 🚀 <b>\nls", "[REDACTED:secret]");
+    let command = "KEY=[REDACTED:secret] ./deploy 🚀 <b>\nls";
+    let mask = "[REDACTED:secret]";
     assert_eq!(
         show(
             "redacted",

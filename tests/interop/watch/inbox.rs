@@ -158,7 +158,8 @@ fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command()
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");
     for (seq, tool, request) in [(0, "shell", "ls -l"), (2, "shell", "ls"), (4, "edit", "a.txt")] {
-        let (id, data) = (format!("q{seq}"), format!(r#"{{"prompt":"Permission requested: {tool} — {request}"}}"#));
+        let id = format!("q{seq}");
+        let data = format!(r#"{{"prompt":"Permission requested: {tool} — {request}"}}"#);
         relay.publish(&[
             question("s", seq).id(&id).string_field("subject", tool).data(&data).build(),
             event("s", seq + 1)

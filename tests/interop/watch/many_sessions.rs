@@ -236,7 +236,8 @@ fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events(
         page.wait_until_true("the page is live", "document.querySelector('#link').dataset.state === 'live'");
         wire.stall_during(|| {
             let padding = json!({"message": "x".repeat(20_000)}).to_string();
-            let (mut seqs, replays) = (0..5000, relay.metric("replays", ""));
+            let mut seqs = 0..5000;
+            let replays = relay.metric("replays", "");
             let mut publish_noise = || {
                 let batch: Vec<_> =
                     seqs.by_ref().take(20).map(|seq| event("noise", seq).data(&padding).build()).collect();

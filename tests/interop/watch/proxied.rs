@@ -75,7 +75,8 @@ fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
     let program = Chromium::find();
     require_tools();
     let directory = scratch_directory("sign-on");
-    let (config, secret) = (directory.join("relay.toml"), directory.join("secret"));
+    let config = directory.join("relay.toml");
+    let secret = directory.join("secret");
     fs::write(&secret, "0123456789abcdef0123456789abcdef").unwrap();
     let jwt_table =
         format!("[auth.jwt]\nissuer = 'issuer'\naudience = 'relay'\nsecret-file = '{}'\n", secret.display());

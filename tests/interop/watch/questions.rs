@@ -79,7 +79,8 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
     relay.publish(&[event("newer", 1).string_field("time", "2026-04-01T12:00:00Z").build()]);
     for width in [1280, 390] {
         page.resize(width, 1200);
-        let (first, second) = (format!("first-{width}"), format!("second-{width}"));
+        let first = format!("first-{width}");
+        let second = format!("second-{width}");
         let long = "x".repeat(400);
         agent.emit("attention.requested", ("id", &first), permission_data("echo hi\nrm -rf build"));
         let hidden = format!("<b>a\u{202e}b\u{200b}\r\t\u{a0}\u{e0041}  {long}!\n\n\n\nend");

@@ -37,7 +37,8 @@ fn run_hook(home: &TempHome, relay: &Relay, agent: &str, payload: &str) -> Vec<V
 #[ignore = "needs Chromium and unpublished test data"]
 fn the_state_is_right_after_every_recorded_hook() {
     let program = Chromium::find();
-    let (home, source) = (TempHome::new(), Relay::start(|options| _ = options.token(TOKEN)));
+    let home = TempHome::new();
+    let source = Relay::start(|options| _ = options.token(TOKEN));
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");

@@ -30,8 +30,11 @@ fn the_end_of_a_subagents_run_leaves_the_main_agents_state_unchanged() {
     let program = Chromium::find();
     let relay = Relay::start_default();
     let now = humantime::format_rfc3339(SystemTime::now()).to_string();
-    let (start, finish, fail) = ("run.started", "run.finished", "run.failed");
-    let (spawn, join) = ("delegation.subagent.started", "delegation.subagent.stopped");
+    let start = "run.started";
+    let finish = "run.finished";
+    let fail = "run.failed";
+    let spawn = "delegation.subagent.started";
+    let join = "delegation.subagent.stopped";
     let begun = [(start, "main"), (spawn, "sub"), (start, "sub")];
     let done = [&begun[..], &[(finish, "sub"), (join, "sub")]].concat();
     let cases: [(&[_], &[_], _); 8] = [

@@ -12,7 +12,8 @@ fn assert_resumes_with(relay: &Relay, path: &Path, flags: &[&str], expected: &[S
     let last = expect_stdout(&run(relay, &["pub", "--type=agent.heartbeat"]), 0);
     assert_eq!(tail.status(), Some(0));
     tail.wait_for_lines(expected.len() + 1);
-    let (mut lines, mut expected) = (tail.lines(), [expected, &[last.trim_end().to_owned()]].concat());
+    let mut lines = tail.lines();
+    let mut expected = [expected, &[last.trim_end().to_owned()]].concat();
     lines.sort();
     expected.sort();
     assert_eq!(lines, expected);

@@ -183,7 +183,8 @@ fn tail_fails_if_its_first_request_gets_404() {
 
 #[test]
 fn tail_continues_by_position_if_its_relay_returns_without_cursors() {
-    let (mut first, second) = (Relay::start_default(), Relay::start_default());
+    let mut first = Relay::start_default();
+    let second = Relay::start_default();
     let upstream = Arc::new(Mutex::new(first.address()));
     let shared = Arc::clone(&upstream);
     let tail =
@@ -219,7 +220,8 @@ fn a_new_positions_file_records_the_stored_sessions_without_a_replay() {
     });
     relay.publish(&numbered_events("a", 0..3));
     relay.publish(&[event("b", 7).build(), event_without_seq("attention.routed", "b").build()]);
-    let (address, path) = (relay.address(), scratch_path("positions"));
+    let address = relay.address();
+    let path = scratch_path("positions");
     let refuses_replay = start_proxy(move |line| (!line.contains("live=0")).then_some(address));
     let mut tail = RunningCommand::start(client_command(
         refuses_replay,
@@ -244,7 +246,9 @@ fn a_new_positions_file_reads_a_session_only_back_to_its_last_position() {
     relay.publish(&Vec::from_iter(
         (0..25).map(|number| event_without_seq("attention.routed", "a").id(&format!("routed-{number}")).build()),
     ));
-    let (address, path, (sender, requests)) = (relay.address(), scratch_path("positions"), std::sync::mpsc::channel());
+    let address = relay.address();
+    let path = scratch_path("positions");
+    let (sender, requests) = std::sync::mpsc::channel();
     let proxy = start_proxy(move |line| sender.send(line.to_owned()).ok().map(|()| address));
     let mut tail =
         RunningCommand::start(client_command(proxy, None, &["tail", "-n=1", "--positions", path.to_str().unwrap()]));

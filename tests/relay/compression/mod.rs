@@ -140,7 +140,8 @@ fn trace_events() -> Vec<String> {
 
 #[test]
 fn only_clients_that_offer_compression_get_it_and_only_when_it_is_on() {
-    let (off, on) = (Relay::start_default(), start_relay(|_| {}));
+    let off = Relay::start_default();
+    let on = start_relay(|_| {});
     let live = [event("s", 1).build()];
     for (relay, coding, offer) in
         [(&off, "gzip", OFFER), (&on, "gzip;q=0, br", "permessage-deflate; server_max_window_bits=9")]
@@ -257,7 +258,8 @@ fn stalled_cursor_consumers_catch_up_with_short_and_long_events_of_many_cores() 
     let mut stream = GzipStream::open(Http::connect_with_small_buffer(&relay), "/stream?cursor=now");
     let mut socket = DeflateSocket::open_with_hello(&relay, Http::connect_with_small_buffer(&relay), OFFER)
         .subscribe(r#","cursor":"now""#);
-    let (mut sent, mut sent_behind) = (Vec::new(), 0);
+    let mut sent = Vec::new();
+    let mut sent_behind = 0;
     while sent_behind < 60 {
         let seq = sent.len() as u64;
         assert!(seq < 2000, "the consumers do not fall behind");
@@ -291,7 +293,8 @@ fn disconnected_slow_consumer_gets_whole_events_a_valid_end_and_its_position() {
             options.env("AEP_MAX_BODY", "64KiB").env("AEP_QUEUE_BYTES", "1MiB");
         });
         let narrow = Http::connect_with_small_buffer(&relay);
-        let (mut stream, mut socket) = (None, None);
+        let mut stream = None;
+        let mut socket = None;
         if is_websocket {
             socket = Some(DeflateSocket::open_with_hello(&relay, narrow, OFFER).subscribe(""));
         } else {
@@ -374,7 +377,8 @@ fn an_http_1_0_stream_is_one_gzip_member_without_chunks() {
     let relay = start_relay(|_| {});
     relay.publish(&(1..=100).map(|seq| event("s", seq).build()).collect::<Vec<_>>());
     let get = |headers| Http::exchange(&relay, format!("GET /stream?from=all&live=0 HTTP/1.0\r\n{headers}\r\n")).1.body;
-    let (plain, compressed) = (get(""), get("Accept-Encoding: gzip\r\n"));
+    let plain = get("");
+    let compressed = get("Accept-Encoding: gzip\r\n");
     let mut decoder = GzDecoder::new(Vec::new());
     decoder.write_all(&compressed).unwrap();
     assert!(decoder.finish().unwrap() == plain && 4 * compressed.len() < plain.len());
@@ -401,7 +405,8 @@ fn expect_compressed_pages(target: &str, list: &str) {
     let plain = relay.get(target);
     assert_eq!((plain.header("content-encoding"), plain.json()[list].as_array().unwrap().len()), (None, 200));
     let mut http = Http::connect(&relay);
-    let (compressed, uncompressed) = (request("GET", target, &[GZIP], b""), request("GET", target, &[], b""));
+    let compressed = request("GET", target, &[GZIP], b"");
+    let uncompressed = request("GET", target, &[], b"");
     let old = format!("GET {target} HTTP/1.0\r\nConnection: keep-alive\r\nAccept-Encoding: gzip\r\n\r\n");
     http.send([&compressed[..], &compressed, &uncompressed, old.as_bytes()].concat());
     for is_compressed in [true, true, false, true] {

@@ -17,7 +17,8 @@ fn a_stream_of_named_sessions_costs_the_same_on_any_number_of_cores_also_after_a
         let relay = start_relay(&[("AEP_CORES", cores)]);
         let filter = sessions_filter(0, 10);
         let stream = CursorStream::open_at_now(&relay, &filter);
-        let (cursor, new) = (stream.cursor.clone(), subscription_bytes(&relay));
+        let cursor = stream.cursor.clone();
+        let new = subscription_bytes(&relay);
         drop(stream);
         wait_until("the stream is gone", || subscription_bytes(&relay) == 0);
         let missed = events(&["s0000", "s0004", "s0009"], 0..2);
@@ -74,7 +75,8 @@ fn streams_that_filled_the_budget_all_come_back_after_a_restart_with_more_cores(
 
     let relay = snapshot.start_relay(&[SMALL_BUDGET[0], SMALL_BUDGET[1], ("AEP_CORES", "64")]);
     let resume = |(number, cursor): (usize, &String)| {
-        let (mut http, filter) = (Http::connect(&relay), sessions_filter(number, 1));
+        let mut http = Http::connect(&relay);
+        let filter = sessions_filter(number, 1);
         http.send(request("GET", &path_with_query("/stream", &[("cursor", cursor), ("filter", &filter)]), &[], b""));
         http
     };
@@ -107,7 +109,8 @@ fn a_websocket_with_many_replays_waits_instead_of_being_refused_and_stalls_no_ot
     assert_eq!(other.read_replay(), replay_result(&[], &small[..1]));
     assert!(relay.health_count("subscribers") < SUBSCRIPTIONS as u64 / 2, "the WebSocket is not read while it waits");
 
-    let (mut live, mut received) = (0, Vec::new());
+    let mut live = 0;
+    let mut received = Vec::new();
     while live < SUBSCRIPTIONS {
         let text = ws.read_text();
         let frame: Value = text.parse().unwrap();
@@ -124,7 +127,8 @@ fn a_websocket_with_many_replays_waits_instead_of_being_refused_and_stalls_no_ot
 #[test]
 fn repeating_a_large_filter_does_not_let_resumes_exceed_the_budget() {
     let relay = start_relay(&[("AEP_CORES", "1"), SMALL_BUDGET[0], ("AEP_SUBSCRIPTION_BYTES", "1MiB")]);
-    let (mut ws, filter) = (Ws::connect_as(&relay, "consumer", "greedy"), sessions_filter(0, 200));
+    let mut ws = Ws::connect_as(&relay, "consumer", "greedy");
+    let filter = sessions_filter(0, 200);
     // A position in a session that never has an event is kept for as long as its subscription.
     let is_refused = (0..400).any(|number| {
         let from = json!([{"session": format!("{number}{}", "x".repeat(7000)), "seq": 1}]);

@@ -75,7 +75,8 @@ fn a_stalled_consumer_gets_a_gap_and_the_remaining_events_if_some_were_evicted()
     let relay = start_relay(&[("AEP_BUFFER", "10")]);
     let mut stream = stalled_stream(&relay);
     publish(&relay, 4000, 8000);
-    let (mut missing, mut gaps): (BTreeSet<u64>, _) = ((4000 - 10 * SESSIONS..4000).collect(), 0);
+    let mut missing: BTreeSet<u64> = (4000 - 10 * SESSIONS..4000).collect();
+    let mut gaps = 0;
     while !missing.is_empty() {
         match stream.next_message().unwrap() {
             CursorMessage::Event(event) => {
@@ -95,7 +96,8 @@ fn a_stalled_consumer_gets_a_gap_and_the_remaining_events_if_some_were_evicted()
 fn a_session_that_outpaces_the_consumer_does_not_hold_back_the_others() {
     let relay = start_relay(&[("AEP_CORES", "4"), ("AEP_MAX_BODY", "512KiB")]);
     let mut stream = stalled_stream(&relay);
-    let (data, mut seq) = (format!(r#"{{"text":"{}"}}"#, "x".repeat(8000)), 0);
+    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(8000));
+    let mut seq = 0;
     let mut publish_busy = || {
         relay.publish(&(seq..seq + 20).map(|seq| event("busy", seq).data(&data).build()).collect::<Vec<_>>());
         seq += 20;
@@ -168,7 +170,8 @@ fn an_agent_that_stays_behind_is_disconnected_when_its_commands_exceed_the_memor
 fn a_stalled_consumer_is_told_how_many_events_without_a_session_it_lost() {
     let relay = start_relay(&[]);
     let mut stream = stalled_stream(&relay);
-    let (data, mut sent) = (format!(r#"{{"text":"{}"}}"#, "x".repeat(8000)), 0);
+    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(8000));
+    let mut sent = 0;
     wait_until("events are dropped", || {
         relay.publish(
             &(sent..sent + 50)
@@ -178,7 +181,8 @@ fn a_stalled_consumer_is_told_how_many_events_without_a_session_it_lost() {
         sent += 50;
         relay.metric("dropped", "") > 0
     });
-    let (mut received, mut dropped) = (0, 0);
+    let mut received = 0;
+    let mut dropped = 0;
     while received + dropped < sent {
         match stream.next_message().unwrap() {
             CursorMessage::Event(_) => received += 1,
@@ -191,7 +195,9 @@ fn a_stalled_consumer_is_told_how_many_events_without_a_session_it_lost() {
 
 /// Resumes from `cursor`, and breaks the connection after 300 kB. Returns the last cursor and the number of repeats.
 fn read_until_the_link_breaks(relay: &Relay, cursor: &str, seen: &mut ReceivedEvents) -> (String, usize) {
-    let (mut stream, mut bytes, mut repeats) = (CursorStream::resume(relay, "{}", cursor), 0, 0);
+    let mut stream = CursorStream::resume(relay, "{}", cursor);
+    let mut bytes = 0;
+    let mut repeats = 0;
     while bytes < 300_000 {
         match stream.next_message().unwrap() {
             CursorMessage::Event(event) => {
@@ -228,7 +234,8 @@ fn a_backlog_of_1_mb_gets_through_a_link_that_breaks_every_300_kb() {
 fn an_interrupted_replay_continues_after_restarts_with_other_core_counts() {
     let snapshot = SnapshotFile::new("interrupted");
     let mut relay = snapshot.start_relay(&[("AEP_CORES", "4")]);
-    let (mut cursor, mut seen) = (CursorStream::open_at_now(&relay, "{}").cursor, ReceivedEvents::default());
+    let mut cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+    let mut seen = ReceivedEvents::default();
     // So few of these fit between two breaks that the cursor must advance in small steps.
     publish(&relay, 150, 8000);
     for cores in ["4", "1", "3", "2"].into_iter().cycle().take(20) {

@@ -14,7 +14,8 @@ pub(super) fn check_command_during_catch_up(relay: &Relay, source: &Relay) {
     let mut observer = Ws::connect_with_small_buffer(relay, "consumer", "dashboard", "{}");
     agent.subscribe("all", r#""cursor":"now""#);
     observer.subscribe("all", r#""cursor":"now""#);
-    let (padding, mut sent) = ("x".repeat(20_000), Vec::new());
+    let padding = "x".repeat(20_000);
+    let mut sent = Vec::new();
     let publish = |sent: &mut Vec<String>| {
         let seq = sent.len() as u64 + 1;
         let events = ["s", "t", "u", "v"].map(|session| event(session, seq).string_field("pad", &padding).build());
@@ -26,8 +27,8 @@ pub(super) fn check_command_during_catch_up(relay: &Relay, source: &Relay) {
         publish(&mut sent);
     }
     (0..10).for_each(|_| publish(&mut sent));
-    let (mut sender, cancel) =
-        (Ws::connect_as(source, "consumer", "controller"), command("control.cancel", "s").build());
+    let mut sender = Ws::connect_as(source, "consumer", "controller");
+    let cancel = command("control.cancel", "s").build();
     sender.send_text(&cancel);
     sender.sync_with_ping();
     sent.push(cancel.clone());

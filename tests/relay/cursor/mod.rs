@@ -106,7 +106,8 @@ fn eviction_is_a_gap_unless_the_filter_excludes_the_session_by_name() {
     for (limit, kept) in [(("AEP_BUFFER", "2"), 2), (("AEP_MAX_SESSIONS", "1"), 0)] {
         let relay = start_relay(&[limit]);
         let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
-        let (busy, quiet) = (events(&["busy"], 0..5), events(&["quiet"], 0..2));
+        let busy = events(&["busy"], 0..5);
+        let quiet = events(&["quiet"], 0..2);
         relay.publish(&busy);
         relay.publish(&quiet);
         let retained = [&busy[5 - kept..], &quiet].concat();
@@ -147,7 +148,8 @@ fn heartbeats_move_the_cursor_past_events_that_do_not_match() {
 
 #[test]
 fn a_cursor_survives_clean_restarts_with_other_core_counts_but_not_a_crash() {
-    let (snapshot, sessions) = (SnapshotFile::new("restarts"), ["a", "b", "c", "d", "e", "f"]);
+    let snapshot = SnapshotFile::new("restarts");
+    let sessions = ["a", "b", "c", "d", "e", "f"];
     let mut relay = snapshot.start_relay(&[("AEP_BUFFER", "4"), ("AEP_CORES", "4")]);
     let mut stream = CursorStream::open_at_now(&relay, "{}");
     // The consumer has seen the events that get evicted.
@@ -201,7 +203,8 @@ fn shutdown_ends_a_stream_with_a_closing_event_and_a_cursor_that_resumes() {
 
 #[test]
 fn a_version_1_snapshot_opens_and_is_saved_with_cursors() {
-    let (snapshot, sent) = (SnapshotFile::new("version-1"), events(&["a"], 3..5));
+    let snapshot = SnapshotFile::new("version-1");
+    let sent = events(&["a"], 3..5);
     let content = format!(
         "{{\"aep-relay-snapshot\":1}}\n\
          {{\"session\":\"gone\",\"marks\":{{\"lowest\":\"0:0\",\"highest\":\"0:4\",\"evicted\":\"0:4\"}}}}\n\n\
@@ -322,7 +325,8 @@ fn a_websocket_gets_cursor_and_gap_frames_between_unchanged_events() {
         let frame = ws.read_json();
         assert_eq!(frame, json!({"type": "cursor", "sub": "all", "cursor": frame["cursor"], "live": true}));
     };
-    let (mut ws, sent) = (subscribe(&json!("now")), events(&["s"], 0..6));
+    let mut ws = subscribe(&json!("now"));
+    let sent = events(&["s"], 0..6);
     expect_live(&mut ws);
     relay.publish(&sent[..2]);
     ws.expect(&sent[..2]);

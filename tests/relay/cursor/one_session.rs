@@ -84,7 +84,8 @@ fn an_events_cursor_resumes_exactly_with_any_filter_also_after_a_restart_with_ot
         // This session's owner gets far more events than the others.
         relay.publish(&events(&["mine"], 0..50));
         stream.read_events(50);
-        let (others, mine) = (events(&OTHERS, 2..4), events(&["mine"], 50..52));
+        let others = events(&OTHERS, 2..4);
+        let mine = events(&["mine"], 50..52);
         let all = [others, mine.clone()].concat();
         relay.publish(&all);
         let CursorStream { cursor, .. } = { stream };

@@ -74,7 +74,8 @@ fn values_per_filter_are_limited() {
         let filter = filter_with_values("a", count);
         let mut stream = Sse::subscribe(&relay, &[("filter", &filter)]);
         ws.subscribe(&format!("s{count}"), &format!(r#""filter":{filter}"#));
-        let (last, foreign) = (format!("a{}", count - 1), format!("a{count}"));
+        let last = format!("a{}", count - 1);
+        let foreign = format!("a{count}");
         let sent = [event("s", 1).agent(&last).build()];
         relay.publish(&[&event("s", 1).agent(&foreign).build(), &sent[0]]);
         stream.expect(&sent);

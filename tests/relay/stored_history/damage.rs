@@ -20,7 +20,8 @@ fn every_kind_of_read_reports_a_damaged_event_and_continues_after_it() {
     for byte in [b'm', 0] {
         let directory = scratch_path("history");
         let mut relay = start(&directory, 2, &[]);
-        let (cursor, mut events) = (current_cursor(&relay), numbered_events("s", 0..5));
+        let cursor = current_cursor(&relay);
+        let mut events = numbered_events("s", 0..5);
         events[2] = event("s", 2).data(&format!(r#"{{"text":"{MARK}"}}"#)).build();
         relay.publish(&events);
         assert!(relay.terminate().success());
@@ -78,7 +79,8 @@ fn tail_last_reports_a_gap_only_if_it_meets_a_damaged_event() {
 #[test]
 fn an_emptied_database_gets_a_warning_or_is_refused() {
     let directory = scratch_path("history");
-    let (file, log) = (directory.join("history.db"), directory.join("history.db-wal"));
+    let file = directory.join("history.db");
+    let log = directory.join("history.db-wal");
     let mut relay = start(&directory, 2, &[]);
     relay.publish(&six_session_events(0..2));
     let cursor = current_cursor(&relay);

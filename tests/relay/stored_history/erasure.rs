@@ -49,7 +49,8 @@ fn a_search_of_the_files_finds_text_that_a_checkpoint_moves_meanwhile() {
 fn an_erased_session_leaves_memory_and_files_and_can_begin_again() {
     let directory = scratch_path("history");
     let mut relay = start(&directory, 3, &[]);
-    let (cursor, mut others) = (current_cursor(&relay), six_session_events(0..5));
+    let cursor = current_cursor(&relay);
+    let mut others = six_session_events(0..5);
     let erased: Vec<String> = (0..20).map(event_with_secret).collect();
     relay.publish(&[erased.clone(), others.clone()].concat());
     assert!(is_in_files(&directory, SECRET));
@@ -76,7 +77,8 @@ fn without_history_a_session_is_erased_from_memory_and_from_the_snapshot_files()
     let path = snapshots.join("relay.snapshot");
     let start = || start(&snapshots, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap()), ("AEP_HISTORY", "off")]);
     let mut relay = start();
-    let (cursor, other) = (current_cursor(&relay), [event("other", 0).build()]);
+    let cursor = current_cursor(&relay);
+    let other = [event("other", 0).build()];
     relay.publish(&[event_with_secret(0), other[0].clone()]);
     assert!(relay.terminate().success());
     let mut relay = start();
@@ -89,7 +91,8 @@ fn without_history_a_session_is_erased_from_memory_and_from_the_snapshot_files()
 
 #[test]
 fn erasing_leaves_no_text_in_a_restored_backup() {
-    let (directory, copy) = (scratch_path("history"), scratch_path("backup"));
+    let directory = scratch_path("history");
+    let copy = scratch_path("backup");
     let relay = start(&directory, 2, &[("AEP_HISTORY_BYTES", "8MiB")]);
     relay.publish(&(0..900).flat_map(|seq| [event_with_secret(seq), event("other", seq).build()]).collect::<Vec<_>>());
     program::expect_success(&mut command(&["backup", copy.to_str().unwrap()], &directory));
@@ -128,7 +131,8 @@ fn erasing_needs_a_token_and_a_whole_session() {
 
 #[test]
 fn grants_limit_what_is_read_from_disk_and_what_is_erased() {
-    let (directory, settings) = (scratch_path("history"), scratch_directory("settings"));
+    let directory = scratch_path("history");
+    let settings = scratch_directory("settings");
     let grants = [
         (
             "reader",
@@ -151,7 +155,8 @@ fn grants_limit_what_is_read_from_disk_and_what_is_erased() {
         let authorization = format!("Bearer {}", token(name));
         Http::exchange(&relay, request(method, target, &[("Authorization", &authorization)], b"")).1
     };
-    let (own, other) = (path_with_query("/history", &[("session", SESSION)]), "/history?session=team-b/other");
+    let own = path_with_query("/history", &[("session", SESSION)]);
+    let other = "/history?session=team-b/other";
     for target in ["/history", &own, "/stream?live=0", "/stream?live=0&cursor=start"] {
         let text = send("reader", "GET", target).text();
         assert!(text.contains("run.started") && !text.contains(SECRET) && !text.contains("team-b"), "{text}");
@@ -181,7 +186,8 @@ fn the_erase_command_reports_whether_the_session_existed() {
 
 #[test]
 fn erasing_reaches_events_whose_index_entry_or_session_is_damaged() {
-    let (directory, other) = (scratch_path("history"), [event("other", 0).build()]);
+    let directory = scratch_path("history");
+    let other = [event("other", 0).build()];
     let mut relay = start(&directory, 2, &[]);
     // The session's id is then 2, which takes as many bytes as 99, so that changing it leaves no copy of the row.
     relay.publish(&other);

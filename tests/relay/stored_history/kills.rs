@@ -105,7 +105,8 @@ impl ResumingConsumer {
 fn seeded_kills_lose_no_confirmed_event_and_leave_no_gap() {
     assert!(std::env::var_os("TEST_TLS").is_none(), "the clients of this test do not support TEST_TLS");
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let (rounds, mut state) = (number("HISTORY_ROUNDS", 4), number("HISTORY_SEED", 1));
+    let rounds = number("HISTORY_ROUNDS", 4);
+    let mut state = number("HISTORY_SEED", 1);
     let mut below = |bound: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((state >> 33) % bound) as usize
@@ -118,7 +119,9 @@ fn seeded_kills_lose_no_confirmed_event_and_leave_no_gap() {
     for _ in 0..rounds {
         let limits = [("AEP_BUFFER", ["3", "1000"][below(2)]), ("AEP_MAX_SESSIONS", ["7", "500"][below(2)])];
         let mut relay = start(&directory, 1 + below(4), &limits);
-        let (address, progress, batches) = (relay.address(), &AtomicUsize::new(0), 10 + below(60));
+        let address = relay.address();
+        let progress = &AtomicUsize::new(0);
+        let batches = 10 + below(60);
         thread::scope(|scope| {
             for publisher in &mut publishers {
                 scope.spawn(move || drop(publisher.run(address, progress)));

@@ -122,7 +122,8 @@ fn cursors_and_positions_resume_evicted_events_across_kills_and_core_counts() {
     let directory = scratch_path("history");
     let mut relay = start(&directory, 4, &TINY_MEMORY);
     relay.publish(&six_session_events(0..2));
-    let (cursor, mut missed) = (current_cursor(&relay), Vec::new());
+    let cursor = current_cursor(&relay);
+    let mut missed = Vec::new();
     for (round, cores) in (1..).zip([1, 3, 2]) {
         let events = six_session_events(10 * round..10 * round + 10);
         relay.publish(&events);
@@ -394,9 +395,11 @@ fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
 
 #[test]
 fn a_drain_answers_what_it_has_accepted_and_leaves_everything_in_the_database() {
-    let (directory, moved) = (scratch_path("history"), scratch_directory("moved"));
+    let directory = scratch_path("history");
+    let moved = scratch_directory("moved");
     let mut relay = start(&directory, 2, &[]);
-    let (sent, mut publisher) = (six_session_events(0..100), Http::connect(&relay));
+    let sent = six_session_events(0..100);
+    let mut publisher = Http::connect(&relay);
     let mut stream = CursorStream::open_at_now(&relay, "{}");
     let fields = [("Content-Type", "application/x-ndjson"), ("Authorization", &format!("Bearer {TOKEN}"))];
     publisher.send(request("POST", "/events", &fields, sent.join("\n").as_bytes()));
@@ -411,14 +414,17 @@ fn a_drain_answers_what_it_has_accepted_and_leaves_everything_in_the_database() 
 
 #[test]
 fn a_backup_has_the_history_and_every_cursor_gets_a_gap_after_a_restore() {
-    let (directory, copy) = (scratch_path("history"), scratch_path("backup"));
+    let directory = scratch_path("history");
+    let copy = scratch_path("backup");
     let relay = start(&directory, 2, &[]);
-    let (early, saved) = (current_cursor(&relay), six_session_events(0..3));
+    let early = current_cursor(&relay);
+    let saved = six_session_events(0..3);
     relay.publish(&saved);
     program::expect_success(&mut command(&["backup", copy.to_str().unwrap()], &directory));
     relay.publish(&six_session_events(3..4));
     let late = current_cursor(&relay);
-    let (restored, later) = (start(&copy, 3, &[]), six_session_events(4..8));
+    let restored = start(&copy, 3, &[]);
+    let later = six_session_events(4..8);
     restored.publish(&later);
     assert_eq!(CursorStream::resume(&restored, "{}", &late).read_replay(), replay_result(&["evicted"], &later));
     assert_eq!(
@@ -434,7 +440,8 @@ fn a_backup_has_the_history_and_every_cursor_gets_a_gap_after_a_restore() {
 /// A start on a full disk needs `history.db-shm`, because it has no room to create that file.
 #[test]
 fn a_backup_neither_removes_nor_adds_files_in_its_source() {
-    let (directory, copy) = (scratch_path("history"), scratch_path("backup"));
+    let directory = scratch_path("history");
+    let copy = scratch_path("backup");
     assert!(start(&directory, 2, &[]).terminate().success());
     assert!(directory.join("history.db-shm").exists());
     for (source, target) in [(&directory, &copy), (&copy, &scratch_path("backup"))] {
@@ -447,11 +454,13 @@ fn a_backup_neither_removes_nor_adds_files_in_its_source() {
 
 #[test]
 fn a_snapshot_is_imported_once_and_its_cursors_continue() {
-    let (directory, snapshots) = (scratch_path("history"), scratch_directory("snapshot"));
+    let directory = scratch_path("history");
+    let snapshots = scratch_directory("snapshot");
     let path = snapshots.join("relay.snapshot");
     let snapshot = ("AEP_SNAPSHOT", path.to_str().unwrap());
     let mut relay = start(&directory, 3, &[snapshot, ("AEP_HISTORY", "off")]);
-    let (seen, mut missed) = (six_session_events(0..4), six_session_events(4..8));
+    let seen = six_session_events(0..4);
+    let mut missed = six_session_events(4..8);
     relay.publish(&seen);
     let cursor = current_cursor(&relay);
     relay.publish(&missed);
@@ -473,7 +482,8 @@ fn a_snapshot_is_imported_once_and_its_cursors_continue() {
 
 #[test]
 fn a_cursor_gets_a_gap_if_a_snapshot_shows_that_events_were_evicted_while_history_was_off() {
-    let (directory, path) = (scratch_path("history"), scratch_directory("snapshot").join("relay.snapshot"));
+    let directory = scratch_path("history");
+    let path = scratch_directory("snapshot").join("relay.snapshot");
     let snapshot = ("AEP_SNAPSHOT", path.to_str().unwrap());
     let events = numbered_events("s", 0..6);
     let mut relay = start(&directory, 2, &[snapshot]);

@@ -174,7 +174,8 @@ fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_d
         symlink(format!("..data/{name}"), volume.join(name)).unwrap();
         volume.join(name)
     });
-    let (config, files) = (volume.join("config.toml"), Certificate { cert, key });
+    let config = volume.join("config.toml");
+    let files = Certificate { cert, key };
     fs::write(&config, "").unwrap();
     let settings = [
         ("AEP_CONFIG", config.to_str().unwrap()),
@@ -196,8 +197,8 @@ fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_d
     wait_until("the files are applied", || relay.stderr().contains("reloaded: token, tls-cert"));
     assert_eq!(served(), second.der());
     wait_until("the token is replaced", || (status("first"), status("second")) == (401, 200));
-    let (sent, fields) =
-        (event("s", 1).build(), [("Authorization", "Bearer second"), ("Content-Type", "application/json")]);
+    let sent = event("s", 1).build();
+    let fields = [("Authorization", "Bearer second"), ("Content-Type", "application/json")];
     assert_eq!(relay.request("POST", "/events", &fields, sent.as_bytes()).status, 202);
     consumer.expect(&[sent]);
 }

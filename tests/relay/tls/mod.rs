@@ -252,7 +252,8 @@ fn damaged_input_ends_only_its_own_connection() {
     config.max_fragment_size = Some(64);
     let hello = take_outgoing_records(&mut tls_client(relay.address(), Arc::new(config)));
     for at in 0..hello.len() {
-        let (mut socket, mut input) = (connect_tcp(relay.address()), hello.repeat(2));
+        let mut socket = connect_tcp(relay.address());
+        let mut input = hello.repeat(2);
         input[at] ^= 0x81;
         socket.write_all(&input).unwrap();
         let _already_reset = socket.shutdown(Shutdown::Write);
@@ -292,7 +293,8 @@ fn a_relay_that_is_out_of_descriptors_still_answers_over_tls() {
 #[ignore = "needs openssl"]
 fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
     let [files, expired, renewed] = [2, 0, 20].map(|days| Certificate::issue(Certificate::P256, days));
-    let (relay, first) = (start_with(&files, &[]), files.der());
+    let relay = start_with(&files, &[]);
+    let first = files.der();
     let mut consumer = Sse::open(&relay, "/stream");
     let returning = Certificate::client_config(&TLS13);
     expect_health(&mut tls_client(relay.address(), returning.clone()));
@@ -337,7 +339,8 @@ fn usual_key_types_and_file_layouts_are_accepted() {
 #[test]
 #[ignore = "needs openssl"]
 fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
-    let (good, bad) = (Certificate::shared(), Certificate::issue(Certificate::P256, 2));
+    let good = Certificate::shared();
+    let bad = Certificate::issue(Certificate::P256, 2);
     fs::write(&bad.key, good.run_openssl_on_key("pkey -aes128 -passout pass:secret")).unwrap();
     fs::write(&bad.cert, &fs::read(&good.cert).unwrap()[..200]).unwrap();
     let [cert, key, cut, encrypted] = [&good.cert, &good.key, &bad.cert, &bad.key].map(|path| path.to_str().unwrap());
@@ -364,14 +367,17 @@ fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
 #[test]
 #[ignore = "needs openssl"]
 fn commands_and_the_admin_listener_work_with_a_private_ca() {
-    let (ca, data) = (Certificate::ca_path(), Certificate::ca_path().with_file_name("data"));
-    let (ca, data) = (ca.to_str().unwrap(), data.to_str().unwrap());
+    let ca = Certificate::ca_path();
+    let data = Certificate::ca_path().with_file_name("data");
+    let ca = ca.to_str().unwrap();
+    let data = data.to_str().unwrap();
     let settings = [("AEP_ADMIN", "0"), ("AEP_ADMIN_TLS", "on"), ("AEP_SESSIONS", "on"), ("AEP_DATA_DIR", data)];
     let relay = start_with(Certificate::shared(), &[&settings[..], &[("AEP_TOKEN", "sesame")]].concat());
     wait_until("the admin listener is announced", || relay.stdout().ends_with('\n'));
     let admin: SocketAddr = relay.stdout().trim().strip_prefix("admin on https://").unwrap().parse().unwrap();
     let run = |arguments: &[&str]| Options::default().token("sesame").command().args(arguments).output().unwrap();
-    let (url, admin_url) = (format!("https://{}", relay.address()), format!("https://{admin}"));
+    let url = format!("https://{}", relay.address());
+    let admin_url = format!("https://{admin}");
     for arguments in [["check", "--url", &url], ["roster", "--url", &url], ["connections", "--admin-url", &admin_url]] {
         let untrusted = run(&arguments);
         assert!(!untrusted.status.success() && format!("{untrusted:?}").contains("--tls-ca"), "{untrusted:?}");

@@ -63,7 +63,8 @@ fn relay_falls_back_to_send_when_seccomp_forbids_io_uring() {
             options.env("AEP_IO_URING", mode).shell_prelude(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));
         });
         wait_until("the choice is logged", || relay.stderr().contains(&format!("socket writes use send(): {reason}")));
-        let (mut consumer, events) = (Sse::open(&relay, "/stream"), [event("s", 1).build()]);
+        let mut consumer = Sse::open(&relay, "/stream");
+        let events = [event("s", 1).build()];
         relay.publish(&events);
         consumer.expect(&events);
     }

@@ -16,7 +16,8 @@ struct TailProcess {
 
 impl TailProcess {
     fn start(balancer: &Balancer, flags: &[&str]) -> Self {
-        let (output, url) = (scratch_path("tail"), format!("http://{}", balancer.address));
+        let output = scratch_path("tail");
+        let url = format!("http://{}", balancer.address);
         let mut command = Options::default().token(TOKEN).command();
         command.args(["tail", "--url", &url]).args(flags).stdout(File::create(&output).unwrap());
         Self { child: command.spawn().unwrap(), output }
@@ -40,7 +41,8 @@ impl Drop for TailProcess {
 fn expect_tails_and_publishers_share_a_relay(program: &str, has_backup: bool) {
     let port = free_port();
     let start = |port: u16| Relay::start(|options| _ = options.token(TOKEN).env("AEP_PORT", port));
-    let (mut first, second) = (start(port), start(0));
+    let mut first = start(port);
+    let second = start(0);
     let balancer = Balancer::start(program, [first.address(), second.address()], &[]);
     let client = Client::new(balancer.address, DEADLINE);
     let publish = |session: &str, seq| client.post("/events", &support::event(session, seq).build()).is_some();

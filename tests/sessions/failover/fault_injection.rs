@@ -198,7 +198,8 @@ fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
     require::program("haproxy");
     let postgres = Postgres::start();
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
-    let (rounds, seed): (u64, u64) = (setting("FAILOVER_ROUNDS", 6), setting("FAILOVER_SEED", 1));
+    let rounds: u64 = setting("FAILOVER_ROUNDS", 6);
+    let seed: u64 = setting("FAILOVER_SEED", 1);
     let mut state = seed;
     let mut random = |below: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -232,7 +233,8 @@ fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
     }
     let (stopped, frozen, reconnecting) = Default::default();
     let workload = Arc::new(Workload { client, ledger: Mutex::default(), stopped, frozen, reconnecting });
-    let (running, threads) = (WorkloadGuard(Arc::clone(&workload)), workload.spawn_clients());
+    let running = WorkloadGuard(Arc::clone(&workload));
+    let threads = workload.spawn_clients();
 
     for round in 0..rounds {
         workload.await_progress();
@@ -247,7 +249,8 @@ fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
         let fault = FAULTS[if is_first_cycle { round } else { random(FAULTS.len() as u64) } as usize];
         let awaits_takeover = (is_first_cycle || random(3) == 0) && !matches!(fault, CrashDatabase | FreezeWorker);
         let victim = holder.unwrap() ^ usize::from(random(6) == 0 && !awaits_takeover);
-        let (time, directions) = (Duration::from_millis(random(1500)), random(3));
+        let time = Duration::from_millis(random(1500));
+        let directions = random(3);
         let length = if awaits_takeover { "until the takeover".to_owned() } else { format!("for {time:?}") };
         eprintln!("seed {seed}, round {round}: {fault:?} (relay {victim}) {length}");
         // In every round one worker reconnects. In some, one is also frozen during the relay's fault.
@@ -288,7 +291,8 @@ fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
 
     // A new relay knows only what is in the database.
     let server = start_active_relay(&database_url(postgres.port), |_| {});
-    let (pending, dead) = (list_all_records(&server, "pending"), list_all_records(&server, "dlq"));
+    let pending = list_all_records(&server, "pending");
+    let dead = list_all_records(&server, "dlq");
     let stored = |record: &Value, id: &str| (json_string(&record[id]), record["sequence"].as_u64().unwrap());
     let pending: Vec<Delivery> = pending.iter().map(|record| stored(record, "event_id")).collect();
     let dead: Vec<Delivery> = dead.iter().map(|record| stored(record, "original_event_id")).collect();

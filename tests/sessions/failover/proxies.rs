@@ -41,9 +41,12 @@ pub struct Balancer {
 impl Balancer {
     /// Runs the recipe for two relays, without TLS and with the given replacements.
     pub fn start(program: &str, relays: [SocketAddr; 2], changes: &[(&str, &str)]) -> Self {
-        let (mut command, files) = (Command::new(require::program(program)), Certificates::new());
+        let mut command = Command::new(require::program(program));
+        let files = Certificates::new();
         let address = free_address();
-        let (mut site, directory, path) = (config_from_recipe(program), files.path(""), files.path("site.conf"));
+        let mut site = config_from_recipe(program);
+        let directory = files.path("");
+        let path = files.path("site.conf");
         let mut edits = vec![("10.0.0.1:8787", relays[0].to_string()), ("10.0.0.2:8787", relays[1].to_string())];
         edits.extend(changes.iter().map(|(old, new)| (*old, (*new).to_owned())));
         if program == "nginx" {

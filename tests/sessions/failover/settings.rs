@@ -141,7 +141,8 @@ fn the_least_privilege_recipe_works_and_check_config_finds_each_missing_step() {
     let postgres = Postgres::start();
     postgres
         .run_as_superuser("plain", "ALTER DATABASE plain OWNER TO admin; REVOKE CREATE ON SCHEMA public FROM PUBLIC");
-    let (url, owner) = (database_url(postgres.port), postgres.admin_url("plain"));
+    let url = database_url(postgres.port);
+    let owner = postgres.admin_url("plain");
     let grant = || postgres.run_as_superuser("plain", &manual_sql("ON ALL TABLES IN SCHEMA public"));
     expect_database_rejected(&url, "the role lacks CREATE on the schema public; run aep-relay migrate");
     expect_command_result(&url, "migrate", 1, "permission denied");

@@ -239,7 +239,8 @@ impl CapacitySearch<'_> {
     /// Waits for at most `--patience`, and returns whether the server answers again.
     fn await_recovery(&mut self) -> bool {
         let CommonArgs { target, kind, source, patience, .. } = self.common;
-        let (began, target) = (Instant::now(), Target::parse_list(target, *kind, source));
+        let began = Instant::now();
+        let target = Target::parse_list(target, *kind, source);
         let answers =
             |server: &Target| server.preflight().map_or_else(|failure| is_generator_failure(&failure), |()| true);
         while !self.is_server_gone {
@@ -303,7 +304,8 @@ impl CapacitySearch<'_> {
         };
         let figure = if self.load.pace.rate.is_some() { "capacity_consumers" } else { "capacity_events_per_s" };
         report.add_headline_figure(figure, load.into());
-        let (amount, p99) = (self.format_load(load), format_duration(self.steps.p99));
+        let amount = self.format_load(load);
+        let p99 = format_duration(self.steps.p99);
         report.conclusion = Some(format!("the capacity is {amount} within a p99 of {p99}{bound}"));
     }
 

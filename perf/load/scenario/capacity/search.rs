@@ -85,7 +85,9 @@ mod tests {
     /// Searches a server that carries `short` in a short run and `long` in a longer one. Returns the confirmed load and
     /// the number of runs.
     fn simulate_search(start: u32, max: u32, short: u32, long: u32) -> (Option<u32>, usize) {
-        let (mut search, mut confirmed, mut runs) = (Search::new(start, max), None, 0);
+        let mut search = Search::new(start, max);
+        let mut confirmed = None;
+        let mut runs = 0;
         while let Some(trial) = search.next_trial(false) {
             assert!((1..=max).contains(&trial.load) && runs < 100, "{trial:?} in run {runs}");
             let has_passed = trial.load <= if trial.confirms { long } else { short };

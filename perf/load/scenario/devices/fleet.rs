@@ -121,9 +121,11 @@ impl<'a> DeviceFleet<'a> {
         arguments: &'a DeviceArgs,
         accounts: &'a [Account],
     ) -> Result<Self, Failure> {
-        let (desktops, each) = (arguments.desktops as usize, (arguments.desktops + arguments.phones) as usize);
+        let desktops = arguments.desktops as usize;
+        let each = (arguments.desktops + arguments.phones) as usize;
         let device = |index: usize| {
-            let (account, within) = (index / each, index % each);
+            let account = index / each;
+            let within = index % each;
             let phone = within.checked_sub(desktops);
             // An account may have no desktops, as with `--flood`.
             let desktop = phone.map(|phone| index - within + phone.checked_rem(desktops).unwrap_or_default());
@@ -179,7 +181,8 @@ impl<'a> DeviceFleet<'a> {
     pub(super) fn schedule_first_actions(&mut self) {
         self.is_working = true;
         let now = Instant::now();
-        let (arguments, all) = (self.arguments, self.devices.len() as f64);
+        let arguments = self.arguments;
+        let all = self.devices.len() as f64;
         for index in 0..self.devices.len() {
             let share = index as f64 / all;
             let after = |period: f64| now + Duration::from_secs_f64(period * share);
@@ -209,7 +212,8 @@ impl<'a> DeviceFleet<'a> {
 
     /// Sends what is overdue, and waits for messages in flight. Those that time out count as lost.
     pub(super) fn finish(&mut self) -> Result<(), Failure> {
-        let (all, end) = (self.devices.len(), Instant::now());
+        let all = self.devices.len();
+        let end = Instant::now();
         self.is_working = false;
         self.ended = Some(end);
         let until = end + self.common.patience;
@@ -285,7 +289,8 @@ impl<'a> DeviceFleet<'a> {
 
     /// Updates the progress bar with `share` or, outside the working phase, the fraction of registered devices.
     fn show_progress(&self, share: f64) {
-        let (registered, all) = (self.registered, self.devices.len());
+        let registered = self.registered;
+        let all = self.devices.len();
         let share = if self.is_working { share } else { registered as f64 / all as f64 };
         let delivered = self.seen.tally.delivered;
         self.common.progress.update(share, || format!("devices {registered} of {all}, deliveries {delivered}"));
@@ -373,7 +378,8 @@ impl<'a> DeviceFleet<'a> {
             return;
         }
         let device = &mut self.devices[phone];
-        let (number, sent) = (device.next_message_id(phone), Instant::now());
+        let number = device.next_message_id(phone);
+        let sent = Instant::now();
         device.calling = CallState::Open { number, due: at, sent };
         self.seen.sent += 1;
         if self.arguments.calls != Frequency::Always {
@@ -383,7 +389,8 @@ impl<'a> DeviceFleet<'a> {
     }
 
     fn send_update(&mut self, desktop: usize, due: Instant) {
-        let (device, now) = (&mut self.devices[desktop], Instant::now());
+        let device = &mut self.devices[desktop];
+        let now = Instant::now();
         let Some(authorization) = device.authorization.clone().filter(|_| device.registered_at.is_some()) else {
             return;
         };
@@ -471,14 +478,17 @@ impl<'a> DeviceFleet<'a> {
         if let CallState::Open { number, .. } = std::mem::replace(&mut device.calling, CallState::Idle) {
             device.dropped_call = Some(number);
         }
-        (device.link, device.authorization, device.last_update) = (None, None, None);
+        device.link = None;
+        device.authorization = None;
+        device.last_update = None;
         self.registered -= 1;
         self.waiting.push_back(index);
     }
 
     fn on_ready(&mut self, index: usize, closed: bool) {
         let Some(mut link) = self.devices[index].link.take() else { return };
-        let (mut buffer, mut replies) = (std::mem::take(&mut self.buffer), Vec::new());
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let mut replies = Vec::new();
         let status = link.on_ready(closed, &mut buffer, &mut |message| self.on_message(index, message, &mut replies));
         self.buffer = buffer;
         link.out.append(&mut replies);

@@ -107,11 +107,14 @@ fn measure_phase<'a>(
     let cpu = || {
         ((!common.pid.is_empty()).then(|| process_stats::cpu_time(&common.pid)), process_stats::current_thread_time())
     };
-    let (began, (server, own)) = (Instant::now(), cpu());
-    let (sent, delivered) = (fleet.seen.sent, fleet.seen.tally.delivered);
+    let began = Instant::now();
+    let (server, own) = cpu();
+    let sent = fleet.seen.sent;
+    let delivered = fleet.seen.tally.delivered;
     fleet.timeline = Some(TimelineSampler::new(&common.pid, began, sent, delivered, server.unwrap_or_default()));
     act(fleet)?;
-    let (seconds, (server_now, own_now)) = (began.elapsed().as_secs_f64(), cpu());
+    let seconds = began.elapsed().as_secs_f64();
+    let (server_now, own_now) = cpu();
     let own = own_now.since(own);
     let busy = own.running.as_secs_f64() / seconds;
     Ok(PhaseStats {

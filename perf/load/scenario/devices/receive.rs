@@ -158,8 +158,10 @@ impl DeviceFleet<'_> {
     }
 
     fn on_registered(&mut self, index: usize, frame: &Value) -> Option<()> {
-        let (is_relay, shows) = (self.is_relay(), self.arguments.updates > 0.0);
-        let (device, now) = (&mut self.devices[index], Instant::now());
+        let is_relay = self.is_relay();
+        let shows = self.arguments.updates > 0.0;
+        let device = &mut self.devices[index];
+        let now = Instant::now();
         if device.registered_at.replace(now).is_some() {
             return None;
         }

@@ -86,7 +86,8 @@ mod tests {
                 text.push_frame(&mut out, number, member);
                 text.message.clone()
             };
-            let (plain, with_more) = (message(b""), message(b"\"a\":1,"));
+            let plain = message(b"");
+            let with_more = message(b"\"a\":1,");
             assert_eq!((plain.len(), with_more.len()), (60, 66), "{pattern}");
             assert_eq!(text.match_message(&plain), Some((number, &b""[..])), "{pattern}");
             assert_eq!(text.match_message(&with_more), Some((number, &b"\"a\":1,"[..])), "{pattern}");

@@ -96,7 +96,8 @@ impl SimulatedAgent {
             return Ok(());
         }
         if self.run.is_none() {
-            (self.run, self.remaining) = (Some(format!("run-{}", self.seq)), self.script);
+            self.run = Some(format!("run-{}", self.seq));
+            self.remaining = self.script;
         }
         let event =
             *self.remaining.split_off_first().ok_or("the demo script ended before its simulated run finished")?;
@@ -111,7 +112,8 @@ impl SimulatedAgent {
     }
 
     fn end_run(&mut self) {
-        (self.run, self.due) = (None, Instant::now() + RUN_DELAY);
+        self.run = None;
+        self.due = Instant::now() + RUN_DELAY;
     }
 
     fn handle_command(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {

@@ -80,7 +80,8 @@ fn validate_form_values(
     values: Value<'_>,
     filter: ContentFilter<'_>,
 ) -> Result<ValidAnswer, String> {
-    let (mut applied, mut recorded) = (ObjectWriter::default(), ObjectWriter::default());
+    let mut applied = ObjectWriter::default();
+    let mut recorded = ObjectWriter::default();
     for field in fields {
         let is_empty = |value: &Value<'_>| match value.kind {
             Kind::Array => value.elements().next().is_none(),

@@ -96,7 +96,8 @@ impl BacklogDelivery<'_> {
         bytes_max: &mut usize,
         post: &PostEvents<'_>,
     ) -> HookResult<bool> {
-        let (mut is_session_allowed, mut has_reported) = (false, false);
+        let mut is_session_allowed = false;
+        let mut has_reported = false;
         while let Some(newest) = events.last() {
             let mut bytes = 0;
             let fitting = events.iter().take_while(|event| {
@@ -171,7 +172,8 @@ fn is_caused_by_events(refusal: &RelayRejection) -> bool {
 fn expire_if_closed(event: &str, later: &[String]) -> Option<String> {
     let root =
         value_at(event, 0).filter(|root| read_text_member(*root, "type").as_deref() == Some("attention.requested"))?;
-    let (data, id) = (root.member("data")?, read_text_member(root, "id")?);
+    let data = root.member("data")?;
+    let id = read_text_member(root, "id")?;
     let closes =
         |later: &String| value_at(later, 0).and_then(|later| read_text_member(later, "subject")).as_ref() == Some(&id);
     if data.member("expires_at").is_none() && !later.iter().any(closes) {

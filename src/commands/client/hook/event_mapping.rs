@@ -35,7 +35,8 @@ impl<'a> HookInput<'a> {
             read_text_member(root, name)
                 .ok_or_else(|| format!("the input is not a hook's payload: it has no string {name}"))
         };
-        let (name, prefix) = (required("hook_event_name")?, &command.session_prefix);
+        let name = required("hook_event_name")?;
+        let prefix = &command.session_prefix;
         let session = format!("{prefix}{}", required("session_id")?);
         let name = agents::canonical_hook_name(command.agent, &name, root).to_owned();
         // Codex adds a description to the arguments when it asks, and Gemini CLI's question has only the command.
@@ -153,7 +154,8 @@ impl DraftEvent {
 /// Returns the event for a hook that asks no question, or `None` if the hook has no event.
 pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<DraftEvent> {
     let mut data = PayloadWriter { input, filter: policy.event_filter(), data: ObjectWriter::default(), subject: None };
-    let (is_qwen, is_gemini) = (input.agent == CodingAgent::QwenCode, input.agent == CodingAgent::GeminiCli);
+    let is_qwen = input.agent == CodingAgent::QwenCode;
+    let is_gemini = input.agent == CodingAgent::GeminiCli;
     let vendor_type;
     let kind = match input.name.as_str() {
         // Compaction is reported once, when it is complete. An elicitation's result only closes its question.

@@ -44,7 +44,8 @@ fn check_masking(text: &str, choice: usize) {
     let bytes_max = if choice < 128 { 32 << 10 } else { choice - 128 };
     let unknown = UNKNOWN_SECRETS[choice % 4];
     for (level, secret) in [(Capture::Full, TOKEN), (Capture::Redacted, TOKEN), (Capture::Redacted, unknown)] {
-        let (policy, text) = (ContentPolicy::with_token(level, TOKEN), text.replace('¤', secret));
+        let policy = ContentPolicy::with_token(level, TOKEN);
+        let text = text.replace('¤', secret);
         let shown =
             policy.event_filter().filter_and_truncate(&text, kind, bytes_max).expect("the level shows text").text;
         assert!(!shown.contains(CANARY), "as {kind:?} at {level:?}, {text:?} became {shown:?}");

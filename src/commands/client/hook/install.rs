@@ -22,9 +22,11 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
     let installed = file.text_with_hooks(&stable_program_path()?, &token.path, |_| Ok(command.clone()))?;
     let is_accepted = !command.skips_check && check_token(command, config, &token)?;
     token.write()?;
-    let (path, is_changed) = (&file.path, file.write(installed.as_deref())?);
+    let path = &file.path;
+    let is_changed = file.write(installed.as_deref())?;
 
-    let (url, page) = (&command.url, page_address(&command.url));
+    let url = &command.url;
+    let page = page_address(&command.url);
     let start = if url.to_string() == RelayUrl::DEFAULT {
         format!("Start the relay, unless it is running:  aep-relay --token-file {token_path}")
     } else {
@@ -77,7 +79,8 @@ fn check_token(command: &HookCommand, config: &Config, file: &TokenFile) -> Hook
 /// Removes the hooks. The token file stays, because a relay or another agent may use it.
 pub(super) fn uninstall(command: &HookCommand) -> HookResult<()> {
     let file = HookSettingsFile::read(command.agent, command.settings.clone())?;
-    let (path, is_changed) = (&file.path, file.write(file.text_without_hooks()?.as_deref())?);
+    let path = &file.path;
+    let is_changed = file.write(file.text_without_hooks()?.as_deref())?;
     let outcome = if is_changed { "Removed the hooks from" } else { "There are no aep-relay hooks in" };
     let mut lines = [format!("{outcome} {}.", path.display())].into_iter().chain(file.wrapper_note()?);
     Ok(lines.try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(&line)))?)

@@ -182,7 +182,8 @@ impl AnswerListener<'_> {
         accepts_answers: bool,
         repeated: &[String],
     ) -> HookResult<()> {
-        let (files, timeout) = (self.files, self.command.timeout);
+        let files = self.files;
+        let timeout = self.command.timeout;
         let sender = files.backlog().lock_sending_with_timeout(&files.session, timeout)?;
         // A large backlog takes longer than a hook may, so a new question is published only if it is open afterwards.
         if files.lock(false)?.questions().iter().any(|open| open.stage == QuestionStage::Queued) {

@@ -82,7 +82,8 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
         HookAction::ShareQuestion => shared_question::run(command, config)?,
         HookAction::SendBacklog => {
             let link = RelayLink::from_config(&command.url, config);
-            let (backlog, policy) = (EventBacklog::new(command)?, ContentPolicy::new(command, config));
+            let backlog = EventBacklog::new(command)?;
+            let policy = ContentPolicy::new(command, config);
             BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.drain()?;
         }
         HookAction::Publish => {
@@ -143,7 +144,8 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
         }
     }
     let is_question = question.is_some();
-    let (mut waiting, mut outcome) = (None, Ok(()));
+    let mut waiting = None;
+    let mut outcome = Ok(());
     match question {
         Some((QuestionRoute::Terminal(reason), question)) => {
             session.ask_in_terminal(&input, &question, reason);

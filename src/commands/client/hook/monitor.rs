@@ -40,7 +40,8 @@ pub(super) fn start(files: &SessionFiles) -> io::Result<()> {
 /// Monitors a session until it has ended.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
     let files = SessionFiles::new(command, session)?;
-    let (link, policy) = (RelayLink::from_config(&command.url, config), ContentPolicy::new(command, config));
+    let link = RelayLink::from_config(&command.url, config);
+    let policy = ContentPolicy::new(command, config);
     let delivery = BacklogDelivery { backlog: files.backlog(), link: &link, command, policy: &policy };
     // Other systems start `ps` for each check.
     let interval = Duration::from_secs(if is_linux() { 1 } else { 3 });
@@ -50,7 +51,8 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         if end_lost_sessions(command, &files, &policy) {
             send();
         }
-        let (mut was_gone, mut client) = (false, KnownClient::default());
+        let mut was_gone = false;
+        let mut client = KnownClient::default();
         let mut desk = None;
         loop {
             thread::sleep(interval);

@@ -43,7 +43,8 @@ pub(super) fn check_token(
     hello: String,
 ) -> io::Result<TokenVerdict> {
     let link = RelayLink::new(&command.url, token, config.tls.ca.as_deref());
-    let (owned, policy) = (command.clone(), ContentPolicy::new(command, config));
+    let owned = command.clone();
+    let policy = ContentPolicy::new(command, config);
     let (sender, verdict) = mpsc::channel();
     thread::Builder::new().name("probe".to_owned()).spawn(move || {
         let post = |body: &str| link.publish(body.as_bytes(), "application/x-ndjson");
@@ -131,7 +132,8 @@ impl TokenProbe<'_> {
     fn sample_event(&self, kind: &str, session: &str) -> String {
         let is_about_question = kind.starts_with("attention.") || kind.starts_with("control.");
         let filter = if is_about_question { self.policy.question_filter() } else { self.policy.event_filter() };
-        let (id, source) = (Uuid::now_v7().to_string(), origin::event_source(self.command));
+        let id = Uuid::now_v7().to_string();
+        let source = origin::event_source(self.command);
         let mut event = event_builder::begin_event_with_id(&id, kind, &source, self.command.agent.name());
         event.string("session", session);
         event.number("seq", 0);

@@ -337,7 +337,9 @@ impl AlertTracker {
     pub(super) fn mark_reported(&mut self, reported: &[Alert], message_id: &str) {
         for alert in &mut self.alerts {
             if reported.iter().any(|sent| sent.key == alert.key) {
-                (alert.is_reported, alert.event, alert.message_id) = (true, String::new(), message_id.to_owned());
+                alert.is_reported = true;
+                alert.event = String::new();
+                alert.message_id = message_id.to_owned();
             }
         }
         self.alerts.retain(|alert| alert.kind.is_question() || !alert.is_reported);
@@ -347,7 +349,8 @@ impl AlertTracker {
     pub(super) fn postpone(&mut self, refused: &[Alert], now_ms: u64) {
         let age_ms = refused.iter().map(|alert| now_ms.saturating_sub(alert.began_ms)).min().unwrap_or(0);
         for alert in self.alerts.iter_mut().filter(|alert| refused.iter().any(|sent| sent.key == alert.key)) {
-            (alert.due_ms, alert.is_refused) = (now_ms + age_ms.min(POSTPONE_MS_MAX), true);
+            alert.due_ms = now_ms + age_ms.min(POSTPONE_MS_MAX);
+            alert.is_refused = true;
         }
         self.alerts.sort_by_key(|alert| alert.is_refused);
     }

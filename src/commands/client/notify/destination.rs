@@ -71,7 +71,8 @@ impl Destination {
         let (credentials, host) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
         let origin = RelayUrl::parse(&format!("{scheme}://{host}")).ok().filter(|origin| origin.socket().is_none());
         let origin = origin.ok_or(INVALID_URL)?;
-        let (mut path, mut topic) = (url.path(), None);
+        let mut path = url.path();
+        let mut topic = None;
         if command.format == NotifyFormat::Ntfy {
             // ntfy takes JSON at its root, with the topic in the body.
             let (root, name) = path.trim_end_matches('/').rsplit_once('/').unwrap_or_default();
@@ -79,7 +80,8 @@ impl Destination {
             if !is_valid || !(1..=64).contains(&name.len()) {
                 return Err("an ntfy URL must end in a topic of up to 64 letters, digits, - and _".to_owned());
             }
-            (path, topic) = (&path[..=root.len()], Some(name.to_owned()));
+            path = &path[..=root.len()];
+            topic = Some(name.to_owned());
         }
         let tls =
             if origin.is_secure() { https::tls_config_with_system_roots() } else { https::tls_config_with_roots(&[]) };

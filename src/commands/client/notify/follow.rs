@@ -99,7 +99,8 @@ impl CursorFollower<'_, '_> {
         self.cursor = Some(start.clone());
         self.sink.before_subscribe()?;
         let (mut feed, mut cursor) = self.subscription.open_at_cursor(&start, true)?;
-        let (mut phase, mut why) = (FeedPhase::Replaying, "the relay ended the stream");
+        let mut phase = FeedPhase::Replaying;
+        let mut why = "the relay ended the stream";
         self.sink.on_checkpoint(&cursor, phase)?;
         loop {
             while let Some((received, parsed)) = feed.next() {
@@ -120,7 +121,8 @@ impl CursorFollower<'_, '_> {
                 let is_ending = matches!(parsed, ServerMessage::Ending(_));
                 let goes_live = mark.ends_replay && !is_ending && phase != FeedPhase::Live;
                 if goes_live {
-                    (phase, self.is_lost) = (FeedPhase::Live, false);
+                    phase = FeedPhase::Live;
+                    self.is_lost = false;
                 }
                 cursor = mark.cursor.into_owned();
                 self.sink.on_checkpoint(self.cursor.insert(cursor), phase)?;

@@ -81,8 +81,11 @@ impl HumanMessage {
             #[serde(skip_serializing_if = "Option::is_none")]
             sequence_id: Option<&'a str>,
         }
-        let (priority, click) = (if self.has_question { 4 } else { 3 }, self.link.as_deref());
-        let (title, message, sequence_id) = (&self.title, &self.body, self.sequence_id());
+        let priority = if self.has_question { 4 } else { 3 };
+        let click = self.link.as_deref();
+        let title = &self.title;
+        let message = &self.body;
+        let sequence_id = self.sequence_id();
         simd_json::to_string(&NtfyPublication { topic, title, message, priority, click, sequence_id })
     }
 

@@ -120,9 +120,12 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
         });
         report_feed.send(followed.map_err(|error| error.to_string()))
     })?;
-    let (command, destination) = (command.clone(), Arc::new(destination));
+    let command = command.clone();
+    let destination = Arc::new(destination);
     if command.format == NotifyFormat::Ntfy {
-        let (notifier, destination, report) = (Arc::clone(&notifier), Arc::clone(&destination), report.clone());
+        let notifier = Arc::clone(&notifier);
+        let destination = Arc::clone(&destination);
+        let report = report.clone();
         let clear = move || report.send(ntfy_clear::run(&notifier, &destination).map_err(|error| error.to_string()));
         thread::Builder::new().name("clear".to_owned()).spawn(clear)?;
     }
@@ -364,7 +367,8 @@ impl EventSink for EventForwarder {
         if !self.recent.insert(&attrs.source, &attrs.id) {
             return Ok(());
         }
-        let (key, mut retries) = (alert::event_key(text), PostRetries::default());
+        let key = alert::event_key(text);
+        let mut retries = PostRetries::default();
         while !retries.handle_outcome(self.destination.post_event(&key, text))? {}
         Ok(())
     }

@@ -19,7 +19,8 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 
 /// Clears messages as their questions close. Returns only if the state cannot be saved.
 pub(super) fn run(notifier: &Notifier, destination: &Destination) -> io::Result<()> {
-    let (mut pause, mut logged) = (MESSAGE_INTERVAL, None);
+    let mut pause = MESSAGE_INTERVAL;
+    let mut logged = None;
     loop {
         let id = wait_for_clearable_message(notifier);
         let (failure, may_retry) = match destination.clear_ntfy_message(&id) {
@@ -47,7 +48,9 @@ pub(super) fn run(notifier: &Notifier, destination: &Destination) -> io::Result<
 fn wait_for_clearable_message(notifier: &Notifier) -> String {
     let mut progress = notifier.lock();
     loop {
-        let (now, agenda, uncleared) = (now_ms(), &progress.agenda, progress.state.uncleared_message_ids());
+        let now = now_ms();
+        let agenda = &progress.agenda;
+        let uncleared = progress.state.uncleared_message_ids();
         if !uncleared.is_empty() && agenda.unreported(now).all(|alert| alert.due_ms > now) {
             let open: HashSet<&str> = agenda.alerts().iter().map(|alert| alert.message_id.as_str()).collect();
             if let Some(id) = uncleared.iter().rfind(|id| !open.contains(id.as_str())) {

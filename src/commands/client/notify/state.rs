@@ -106,7 +106,8 @@ impl StateFile {
 
     pub(super) fn save(&mut self, alerts: &[Alert]) -> io::Result<()> {
         let (Some(path), Some(cursor)) = (&self.path, self.cursor.clone()) else { return Ok(()) };
-        let (settings, uncleared) = (self.settings.clone(), self.uncleared.as_slice().into());
+        let settings = self.settings.clone();
+        let uncleared = self.uncleared.as_slice().into();
         let saved = SavedNotifyState {
             version: VERSION,
             cursor,

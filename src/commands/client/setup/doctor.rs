@@ -143,7 +143,8 @@ impl SetupChecks {
 
     fn check_agent(&self, agent: CodingAgent, path: PathBuf) -> SetupResult<()> {
         let file = HookSettingsFile::read(agent, Some(path))?;
-        let (name, path) = (agent.name(), file.path.display());
+        let name = agent.name();
+        let path = file.path.display();
         if let Some(note) = file.wrapper_note()? {
             print_lines(&format!("note     {note}"))?;
         }

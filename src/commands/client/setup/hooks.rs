@@ -159,7 +159,8 @@ fn check_has_one_relay(file: &HookSettingsFile, is_local: impl Fn(&str) -> bool)
 
 /// Returns the `hook install` command for this relay with `flags`.
 fn install_command(agent: CodingAgent, flags: &[String], choices: &SetupChoices) -> SetupResult<HookCommand> {
-    let (name, url) = (agent.name(), choices.url().to_string());
+    let name = agent.name();
+    let url = choices.url().to_string();
     let words = [&["aep-relay", "hook", "install", name, "--url", &url].map(str::to_owned), flags].concat();
     let why = match parse_command(&words) {
         Ok(Subcommand::Hook(command)) => return Ok(command),

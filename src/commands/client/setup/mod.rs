@@ -40,7 +40,8 @@ type SetupResult<T> = Result<T, Box<dyn Error>>;
 
 pub(in crate::commands) fn run(command: &SetupCommand, config: &Config) -> SetupResult<u8> {
     let installation = Installation::locate()?;
-    let (earlier, manager) = (installation.read_choices(), UserServiceManager::find()?);
+    let earlier = installation.read_choices();
+    let manager = UserServiceManager::find()?;
     if command.removes {
         // Damaged choices must not prevent a removal.
         if let Err(error) = &earlier {
@@ -163,7 +164,8 @@ impl SetupRun<'_> {
 
     /// Fails if another program has the port, which the hooks would then send their token and events to.
     fn check_port(&self) -> SetupResult<()> {
-        let (url, token) = (self.choices.url(), read_token(&self.installation.token));
+        let url = self.choices.url();
+        let token = read_token(&self.installation.token);
         let is_ours = || match &self.manager {
             Some(manager) => {
                 let keeps_port = self.earlier.as_ref().is_none_or(|earlier| earlier.port == self.choices.port);

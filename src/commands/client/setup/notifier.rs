@@ -61,8 +61,8 @@ pub(super) fn arguments(
     destination: &str,
 ) -> SetupResult<Vec<String>> {
     let format = if destination.starts_with("https://hooks.slack.com/") { "slack" } else { "ntfy" };
-    let (to, state) =
-        (absolute_path_string(&installation.notify_url)?, absolute_path_string(&installation.notify_state)?);
+    let to = absolute_path_string(&installation.notify_url)?;
+    let state = absolute_path_string(&installation.notify_state)?;
     let url = choices.url().to_string();
     let own = ["notify", "--url", &url, "--to-file", &to, "--format", format, "--state", &state];
     let link = choices.link.iter().flat_map(|link| ["--link", link]);

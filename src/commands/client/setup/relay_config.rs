@@ -20,7 +20,8 @@ const FIXED_SETTINGS: [&str; 6] = ["port", "listen", "tls-cert", "token-file", "
 
 /// Returns the relay's arguments. Fails unless the file lets the relay start, and lets the hooks and the page reach it.
 pub(super) fn relay_arguments(installation: &Installation, choices: &SetupChoices) -> SetupResult<Vec<String>> {
-    let (path, data) = (absolute_path_string(&installation.relay_config)?, absolute_path_string(&installation.data)?);
+    let path = absolute_path_string(&installation.relay_config)?;
+    let data = absolute_path_string(&installation.data)?;
     let text = read_text(&installation.relay_config).map_err(|error| format!("cannot read {path}: {error}"))?;
     let table = text.as_deref().and_then(|text| DeTable::parse(text).ok());
     let mut names = table.iter().flat_map(|table| table.get_ref().keys()).map(|key| key.get_ref().as_ref());

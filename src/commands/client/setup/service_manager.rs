@@ -160,7 +160,8 @@ fn launchd_log_path(name: &str) -> SetupResult<PathBuf> {
 
 /// Stops a launchd service if it is loaded. `bootout` can return early, and the service cannot be loaded until it ends.
 fn unload_launchd_service(target: &str) -> SetupResult<()> {
-    let (stopping, deadline) = (launchctl(&["bootout", target]), Instant::now() + LAUNCHD_STOP_TIMEOUT);
+    let stopping = launchctl(&["bootout", target]);
+    let deadline = Instant::now() + LAUNCHD_STOP_TIMEOUT;
     while launchctl(&["print", target]).is_ok() {
         if Instant::now() > deadline {
             return Err(stopping.err().unwrap_or_else(|| format!("the service {target} does not stop")).into());

@@ -66,7 +66,8 @@ impl<'a> Follower<'a> {
         count: Option<u64>,
         sessions: FollowedSessions,
     ) -> Self {
-        let (out, left) = (BufWriter::with_capacity(64 << 10, out), count.unwrap_or(u64::MAX));
+        let out = BufWriter::with_capacity(64 << 10, out);
+        let left = count.unwrap_or(u64::MAX);
         let is_terminal = io::stdout().is_terminal();
         Self {
             out,
@@ -89,12 +90,14 @@ impl<'a> Follower<'a> {
 
     /// Sets the cursor to resume from. `is_exact` means that a resume from it would repeat no printed event.
     pub(super) fn set_cursor(&mut self, cursor: Option<String>, is_exact: bool) {
-        (self.cursor, self.is_cursor_exact) = (cursor, is_exact);
+        self.cursor = cursor;
+        self.is_cursor_exact = is_exact;
     }
 
     /// Reads a feed with cursors, which has opened at `cursor`.
     pub(super) fn read_from_cursor(&mut self, feed: &mut Feed, cursor: String) -> io::Result<FeedEnd> {
-        (self.cursor, self.phase) = (Some(cursor), CursorPhase::Replay { began_exact: self.is_cursor_exact });
+        self.cursor = Some(cursor);
+        self.phase = CursorPhase::Replay { began_exact: self.is_cursor_exact };
         let end = self.read(feed, &mut |_| true);
         self.phase = CursorPhase::Unused;
         end

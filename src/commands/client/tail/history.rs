@@ -112,7 +112,8 @@ impl<'a> HistoryClient<'a> {
             self.subscription.query_string(),
             page_size.min(PAGE_ITEMS_MAX)
         );
-        let (mut target, mut items) = (first.clone(), Vec::new());
+        let mut target = first.clone();
+        let mut items = Vec::new();
         loop {
             // Without an index for the filter, the relay may have to search all of its events.
             let text = self.subscription.link.get_with_timeout(&target, SEARCH_TIMEOUT)?;

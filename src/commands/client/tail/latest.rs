@@ -111,7 +111,8 @@ fn merge_later_matches(
 ) -> Result<Vec<LastMatch>, LinkError> {
     let cutoff = best.last().and_then(|last| last.time_ms);
     let mut known: HashMap<_, _> = best.iter().map(|end| (end.session.clone(), end.time_ms)).collect();
-    let (mut later, mut confirmed) = (Vec::new(), 0);
+    let mut later = Vec::new();
+    let mut confirmed = 0;
     for mut candidate in sort_latest_first(candidates) {
         let listed = candidate.time_ms;
         if listed <= cutoff || confirmed == best.len() {

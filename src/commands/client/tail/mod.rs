@@ -328,7 +328,8 @@ impl TailRun<'_, '_> {
                 ),
             });
         }
-        (self.was_connected, self.connected) = (true, Some(Instant::now()));
+        self.was_connected = true;
+        self.connected = Some(Instant::now());
     }
 
     /// Returns whether the relay has started while `tail` had no connection.

@@ -111,7 +111,8 @@ impl FollowedSessions {
         self.seen += 1;
         self.is_changed = true;
         if let Some((highest, seen)) = self.positions.get_mut(session) {
-            (*highest, *seen) = (position.max(*highest), self.seen);
+            *highest = position.max(*highest);
+            *seen = self.seen;
             return;
         }
         if self.positions.len() >= SESSIONS_MAX {
@@ -175,7 +176,8 @@ impl FollowedSessions {
         if self.is_changed {
             replace_file(file, json)?;
         }
-        (self.is_changed, self.saved_cursor) = (false, cursor.map(str::to_owned));
+        self.is_changed = false;
+        self.saved_cursor = cursor.map(str::to_owned);
         Ok(())
     }
 }

@@ -13,7 +13,8 @@ use crate::commands::client::print_notice;
 /// Returns every session that has a matching event, the most recently active first.
 pub(super) fn list_sessions_from_replay(subscription: &TailSubscription<'_>) -> Result<Vec<LastMatch>, LinkError> {
     let (mut replay, _) = subscription.open_at_cursor("start", false)?;
-    let (mut sessions, mut events) = (HashMap::new(), 0_u64);
+    let mut sessions = HashMap::new();
+    let mut events = 0_u64;
     loop {
         match replay.next() {
             Some((_, ServerMessage::Event(text))) => {
@@ -23,7 +24,8 @@ pub(super) fn list_sessions_from_replay(subscription: &TailSubscription<'_>) -> 
                 *rank = events;
                 // The replay is in order of arrival, so it can have late and repeated events.
                 if event.position.is_none() || event.position >= *position {
-                    (*position, *time_ms) = (event.position.or(*position), event.time_ms());
+                    *position = event.position.or(*position);
+                    *time_ms = event.time_ms();
                 }
             }
             Some((_, ServerMessage::CursorGap(reason))) => print_notice(&format!("gap: {reason}")),

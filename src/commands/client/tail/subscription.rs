@@ -105,7 +105,8 @@ impl<'a> TailSubscription<'a> {
             match feed.next() {
                 // In a stream with cursors, a temporary refusal has status 200.
                 Some((received, ServerMessage::Ending(reason))) => {
-                    let (code, retry_after) = (reason.to_owned(), parse_retry_delay(received));
+                    let code = reason.to_owned();
+                    let retry_after = parse_retry_delay(received);
                     return Err(LinkError::Refused(RelayRejection {
                         status: 503,
                         code,

@@ -56,7 +56,8 @@ impl SendBatch {
 
     /// Adds a connection's queue to the batch. Returns false if the caller must write it instead.
     pub(super) fn stage(&mut self, of: &mut ConnectionMut<'_>) -> bool {
-        let (conn, blocks) = (&mut *of.conn, of.resources.output.blocks());
+        let conn = &mut *of.conn;
+        let blocks = of.resources.output.blocks();
         if !conn.membership.leave(WorkList::Flush) {
             // A stale entry. Its connection may be in the batch already.
             return true;
@@ -67,7 +68,8 @@ impl SendBatch {
         if !is_ready || !(1..=PLAINTEXT_BYTES_MAX).contains(&len) {
             return false;
         }
-        let (start, free) = (self.staged_bytes, &mut self.staged[self.staged_bytes..]);
+        let start = self.staged_bytes;
+        let free = &mut self.staged[self.staged_bytes..];
         if let Some(tls) = conn.socket.tls_mut() {
             match tls.encrypt(conn.queue.contiguous_prefix(blocks, len, &mut self.joined), free) {
                 Ok(encrypted) => self.staged_bytes += encrypted,
@@ -90,7 +92,8 @@ impl SendBatch {
 
     /// Adds bytes that have already left a compressed connection's queue to the batch.
     pub(super) fn stage_encoded(&mut self, id: ConnId, conn: &mut Connection, bytes: &[u8]) -> io::Result<()> {
-        let (start, free) = (self.staged_bytes, &mut self.staged[self.staged_bytes..]);
+        let start = self.staged_bytes;
+        let free = &mut self.staged[self.staged_bytes..];
         self.staged_bytes += match conn.socket.tls_mut() {
             Some(tls) => tls.encrypt(bytes, free)?,
             None => {
@@ -128,7 +131,8 @@ impl SendBatch {
 
 /// Accounts for a send of which the socket took `taken` bytes.
 fn complete_send(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
-    let (conn, resources) = (&mut *of.conn, &mut *of.resources);
+    let conn = &mut *of.conn;
+    let resources = &mut *of.resources;
     let backlog_before = conn.queue.backlog_bytes();
     if conn.compression.is_some() {
         store_unsent(conn, &staged[taken..]);

@@ -35,7 +35,8 @@ impl FlushBudget {
         if of.conn.queue.is_empty() || !of.conn.flags.writable {
             return of.after_write(0);
         }
-        let (conn, resources) = (&mut *of.conn, &mut *of.resources);
+        let conn = &mut *of.conn;
+        let resources = &mut *of.resources;
         let backlog_before = conn.queue.backlog_bytes();
         self.calls = self.calls.saturating_sub(1);
         let result = if conn.queue.encoded_bytes() > 0 {

@@ -24,7 +24,8 @@ impl Connections {
     fn write_within_capacity(&mut self, id: ConnId, resources: &mut CoreResources, flush: &mut FlushBudget) -> bool {
         let now = resources.clock.now();
         let Some(mut of) = self.find(id, resources) else { return false };
-        let (conn, resources) = (&mut *of.conn, &mut *of.resources);
+        let conn = &mut *of.conn;
+        let resources = &mut *of.resources;
         let is_due = conn.membership.contains(WorkList::Flush) && conn.close_state.phase() != ClosePhase::Over;
         if !is_due || !conn.flags.writable || conn.queue.is_empty() {
             return false;

@@ -188,7 +188,8 @@ impl Connections {
 impl FlushBudget {
     /// Takes a connection off its flush list and writes its queue.
     fn write_connection(&mut self, of: &mut ConnectionMut<'_>) {
-        let (conn, resources) = (&mut *of.conn, &mut *of.resources);
+        let conn = &mut *of.conn;
+        let resources = &mut *of.resources;
         conn.membership.leave(WorkList::Flush);
         if conn.close_state.phase() == ClosePhase::Over {
             return;

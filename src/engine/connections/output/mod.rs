@@ -95,7 +95,8 @@ impl Output {
             return self.tls.write(socket, queue, &mut self.blocks, bytes_max);
         }
         let bytes = queue.contiguous_prefix(&self.blocks, bytes_max.min(SCRATCH_BYTES_KEPT), &mut self.gathered);
-        let (taken, offered) = (socket.write(bytes)?, bytes.len());
+        let taken = socket.write(bytes)?;
+        let offered = bytes.len();
         queue.advance(&mut self.blocks, taken);
         Ok((taken, offered))
     }

@@ -114,7 +114,8 @@ fn advance_round(waiting: &mut WaitingPublishes, resources: &CoreResources) -> b
 
 /// Finishes every round that has no unanswered stream request, and wakes the cores that wait for a round.
 fn finish_round(connections: &Connections, resources: &mut CoreResources) {
-    let (order, now) = (&mut resources.opening, resources.clock.now());
+    let order = &mut resources.opening;
+    let now = resources.clock.now();
     let mut finished = order.round;
     while let Some(request) = order.streams.front() {
         let is_unanswered = connections.get(request.conn).is_some_and(|conn| {

@@ -74,7 +74,8 @@ impl SocketReader {
         let Some(mut conn) = host.find_connection(id) else { return 0 };
         conn.membership.leave(WorkList::Input);
         conn.flags.unread = false;
-        let (mut read, mut inflating_cost) = (0, 0);
+        let mut read = 0;
+        let mut inflating_cost = 0;
         loop {
             let Some(mut conn) = host.find_connection(id) else { return read };
             let room = conn.read_capacity();

@@ -13,7 +13,8 @@ use crate::engine::socket::proxy::{HEADER_BYTES_MAX, ProxyHeader};
 /// Consumes the header if all of it has arrived. Returns the number of bytes read, or `None` if no more will come.
 #[cold]
 pub(super) fn read_header<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
-    let (buffer, now) = (buffer.get_mut(..HEADER_BYTES_MAX)?, host.now());
+    let buffer = buffer.get_mut(..HEADER_BYTES_MAX)?;
+    let now = host.now();
     let mut conn = host.find_connection(id)?;
     let (header, has_ended) = match conn.socket.peek(buffer) {
         Ok(bytes) => (ProxyHeader::parse(&buffer[..bytes]), bytes == 0 || conn.flags.peer_ended),

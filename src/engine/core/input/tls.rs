@@ -34,7 +34,8 @@ impl TlsReader {
             on_eof(host, id);
             return None;
         }
-        let (held, was_handshaking) = (tls.partial_input().len(), tls.is_handshaking());
+        let held = tls.partial_input().len();
+        let was_handshaking = tls.is_handshaking();
         if self.ciphertext.is_empty() {
             self.ciphertext = vec![0; RECORD_BYTES_MAX + CONNECTION_BYTES_MAX];
         }
@@ -64,7 +65,8 @@ impl TlsReader {
             host.context().resources.metrics.tls_handshake_failures.add(u64::from(was_handshaking));
             return None;
         }
-        let (is_established, is_resumed) = (was_handshaking && !tls.is_handshaking(), tls.is_resumed());
+        let is_established = was_handshaking && !tls.is_handshaking();
+        let is_resumed = tls.is_resumed();
         if tls.has_peer_closed() {
             // The next read reports the end. No readiness event will announce it.
             conn.flags.readable = true;

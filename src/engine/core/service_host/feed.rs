@@ -70,7 +70,8 @@ impl<S: Service> ServiceHost<S> {
     /// Runs one HTTP decoding step. Returns the bytes consumed, and whether more input is needed.
     fn feed_http(&mut self, id: ConnId, input: &[u8]) -> (usize, bool) {
         let limits = &*self.context().resources.limits;
-        let (head_limits, head_until) = (HeadLimits::from(limits), self.now().after(limits.head_time));
+        let head_limits = HeadLimits::from(limits);
+        let head_until = self.now().after(limits.head_time);
         let turn_began = self.context().resources.clock.precise_now();
         let Some(mut conn) = self.find_connection(id) else { return (input.len(), false) };
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return (0, false) };
@@ -181,7 +182,8 @@ impl<S: Service> ServiceHost<S> {
     }
 
     fn read_body(&mut self, id: ConnId, tag: u32, bytes_max: usize, body_has_begun: bool) {
-        let (now, body_time) = (self.now(), self.context().resources.limits.body_time);
+        let now = self.now();
+        let body_time = self.context().resources.limits.body_time;
         let buffer = self.context_mut().resources.spare.take_body();
         let Some(mut conn) = self.find_connection(id) else { return };
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return };
@@ -200,8 +202,8 @@ impl<S: Service> ServiceHost<S> {
     fn feed_websocket(&mut self, id: ConnId, input: &mut [u8]) -> (usize, bool) {
         let is_passed_on = self.should_pass_to_service(LateInput::Message(id));
         let resources = &self.context().resources;
-        let (is_memory_scarce, input_bytes) =
-            (resources.core_settings.compression && !resources.process.has_receive_capacity(), input.len());
+        let is_memory_scarce = resources.core_settings.compression && !resources.process.has_receive_capacity();
+        let input_bytes = input.len();
         let Some(mut conn) = self.find_connection(id) else { return (input_bytes, false) };
         let queued = conn.queue.bytes();
         let decoded = conn.queue_unchecked(|conn, out| match &mut conn.protocol {

@@ -40,7 +40,8 @@ impl<S: Service> ServiceHost<S> {
     }
 
     fn on_http_deadline(&mut self, id: ConnId) {
-        let (now, keep_alive_time) = (self.now(), self.context().resources.limits.keep_alive_time);
+        let now = self.now();
+        let keep_alive_time = self.context().resources.limits.keep_alive_time;
         let Some(mut conn) = self.find_connection(id) else { return };
         let ProtocolState::Http(protocol) = &conn.protocol else { return };
         let read_until = conn.progress_at.after(keep_alive_time);
@@ -69,8 +70,10 @@ impl<S: Service> ServiceHost<S> {
         if self.check_upload(id) {
             return;
         }
-        let (now, resources) = (self.now(), &self.context().resources);
-        let (awake_since, draining) = (resources.clock.awake_since(), resources.draining);
+        let now = self.now();
+        let resources = &self.context().resources;
+        let awake_since = resources.clock.awake_since();
+        let draining = resources.draining;
         let Some(mut conn) = self.find_connection(id) else { return };
         let is_read = conn.accepts_input() && !conn.membership.contains(WorkList::Starved);
         let was_probed = matches!(&conn.protocol, ProtocolState::WebSocket(protocol) if protocol.has_pending_probe());
@@ -110,7 +113,8 @@ impl<S: Service> ServiceHost<S> {
     }
 
     fn on_event_stream_deadline(&mut self, id: ConnId) {
-        let (now, awake_since) = (self.now(), self.context().resources.clock.awake_since());
+        let now = self.now();
+        let awake_since = self.context().resources.clock.awake_since();
         let Some(mut conn) = self.find_connection(id) else { return };
         // Only Linux times out a peer that accepts no data, and only over TCP.
         let stuck_since = conn.progress_at.max(conn.behind_since).max(awake_since);
@@ -129,8 +133,10 @@ impl<S: Service> ServiceHost<S> {
     }
 
     fn on_linger_deadline(&mut self, id: ConnId) {
-        let (now, resources) = (self.now(), &self.context().resources);
-        let (keep_alive_time, draining) = (resources.limits.keep_alive_time, resources.draining);
+        let now = self.now();
+        let resources = &self.context().resources;
+        let keep_alive_time = resources.limits.keep_alive_time;
+        let draining = resources.draining;
         let Some(mut conn) = self.find_connection(id) else { return };
         let (ClosePhase::Finishing(linger) | ClosePhase::Lingering(linger)) = conn.close_state.phase() else { return };
         let until = linger.deadline(conn.progress_at);

@@ -26,7 +26,8 @@ pub(in crate::ops::config) fn help_position(command: &Command) -> Option<usize> 
 
 /// Replaces clap's flat list of subcommands with the groups. `is_brief` selects the form for `-h`.
 pub(in crate::ops::config) fn with_grouped_help(parser: Command, is_brief: bool) -> Command {
-    let (mut sections, mut summaries) = (Vec::new(), Vec::new());
+    let mut sections = Vec::new();
+    let mut summaries = Vec::new();
     for (index, (heading, names)) in GROUPS.iter().enumerate() {
         // A build without the `client` feature lacks some commands.
         let commands: Vec<&Command> = names.iter().filter_map(|name| parser.find_subcommand(name)).collect();

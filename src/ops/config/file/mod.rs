@@ -49,7 +49,8 @@ fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, Confi
     let mut entries: Vec<_> = table.into_iter().filter(|(key, _)| key.get_ref() != "auth").collect();
     entries.sort_unstable_by_key(|(key, _)| key.span().start);
     let setting = |(key, value): (Spanned<DeString<'_>>, Spanned<DeValue<'_>>)| {
-        let (at, key) = (key.span().start, key.into_inner());
+        let at = key.span().start;
+        let key = key.into_inner();
         let row = file_setting_rows()
             .find(|row| row.flag == key)
             .ok_or_else(|| refusal(at, &unknown_setting_message(&key)))?;

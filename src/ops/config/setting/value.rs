@@ -20,7 +20,8 @@ pub(in crate::ops::config) fn parse_integer(text: &str) -> Option<usize> {
 /// Parses a size. `kB`, `MB` and so on are decimal. `KiB`, `Ki` and a lone `K` are binary, as in GNU tools.
 pub(in crate::ops::config) fn parse_bytes(text: &str) -> Option<usize> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let (number, unit) = (number.trim_end(), unit.to_ascii_lowercase());
+    let number = number.trim_end();
+    let unit = unit.to_ascii_lowercase();
     if matches!(unit.as_str(), "" | "b") {
         return parse_integer(number);
     }

@@ -66,7 +66,8 @@ impl<P: Protocol> SimEngine<P> {
                 let socket = core.out.sockets.get_mut(&at.conn).filter(|socket| socket.moves_to.is_some());
                 let socket = socket.expect("a protocol may defer a request only to move its connection");
                 socket.requests.push_front(SimRequest { head: text.clone(), body, principal });
-                (socket.exchange, socket.parked) = (RequestState::Idle, true);
+                socket.exchange = RequestState::Idle;
+                socket.parked = true;
             }
             Verdict::Respond(response) => core.out.respond(at.conn, response),
             Verdict::ReadBody { tag, bytes_max } => {
@@ -86,7 +87,8 @@ impl<P: Protocol> SimEngine<P> {
         let core = &mut self.cores[at.core];
         let exchange = core.request_state_mut(at.conn);
         let RequestState::Body { tag, bytes_max, bytes, to_come } = exchange else { return };
-        let (tag, bytes_max) = (*tag, *bytes_max);
+        let tag = *tag;
+        let bytes_max = *bytes_max;
         if bytes.len() > bytes_max {
             *exchange = RequestState::Answer;
             let refusal = core.protocol.refusal(Refused::Fault(HttpError::BodyTooLarge(bytes_max)));

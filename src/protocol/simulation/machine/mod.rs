@@ -353,7 +353,8 @@ impl<P: Protocol> SimEngine<P> {
         for _ in 0..5_000 {
             for core in 0..self.cores.len() {
                 let out = &mut self.cores[core].out;
-                (out.admits, out.ingest_room) = (Admits::Everything, Admits::Everything);
+                out.admits = Admits::Everything;
+                out.ingest_room = Admits::Everything;
                 out.sockets.values_mut().for_each(|socket| socket.window = usize::MAX);
                 self.run_iteration(core, random);
             }

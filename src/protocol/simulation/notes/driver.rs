@@ -51,7 +51,8 @@ impl NotesDriver {
 
     fn connect(&mut self, core: usize, ask: SimRequest, is_stream: bool) {
         let at = self.machine.connect(core, ask);
-        let (expected, last) = (VecDeque::new(), BTreeMap::new());
+        let expected = VecDeque::new();
+        let last = BTreeMap::new();
         self.peers.push(Peer { at, is_stream, expected, rest: Vec::new(), last, notes: 0, beats: 0 });
     }
 
@@ -215,7 +216,8 @@ impl Peer {
             self.beats += u64::from(message.starts_with(": beat"));
             if let Some(note) = message.strip_prefix("data: ") {
                 let mut words = note.split(' ').map(|word| word.parse::<u64>());
-                let (owner, number) = (words.next().unwrap().unwrap(), words.next().unwrap().unwrap());
+                let owner = words.next().unwrap().unwrap();
+                let number = words.next().unwrap().unwrap();
                 let before = self.last.insert(usize::try_from(owner).unwrap(), number);
                 assert!(before.is_none_or(|before| before + 1 == number), "{before:?} is followed by {number}");
                 self.notes += 1;

@@ -139,7 +139,8 @@ mod tests {
             "               ".to_owned(),
         ];
         let fingerprinter = Fingerprinter::new();
-        let (mut parser, mut whole) = (Parser::new(fingerprinter.clone()), Parser::new(fingerprinter));
+        let mut parser = Parser::new(fingerprinter.clone());
+        let mut whole = Parser::new(fingerprinter);
         let mut check = |source: &[u8]| {
             for slice in (1..30).chain([1000]) {
                 let mut sliced = IncrementalParse::default();

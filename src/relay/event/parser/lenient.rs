@@ -121,7 +121,8 @@ impl<'a> AttributeReader<'a> {
                 self.read_string(member, TEXT).unwrap_or(spelling)
             }
             Kind::Number | Kind::True | Kind::False => {
-                let (start, key) = (self.text.len(), js_coercion::encode_match_key(self.member_value(member).text));
+                let start = self.text.len();
+                let key = js_coercion::encode_match_key(self.member_value(member).text);
                 self.text.push_str(&key);
                 Span { start: start as u32, len: key.len() as u32, unescaped: true }
             }

@@ -390,7 +390,8 @@ impl AttributeReader<'_> {
     /// Sorts the extension attributes by name for lookup, and rejects duplicates.
     #[inline(always)]
     fn sort_extensions(&mut self) -> Result<(), RuleViolation> {
-        let (raw, text) = (self.raw, &*self.text);
+        let raw = self.raw;
+        let text = &*self.text;
         self.extensions.sort_unstable_by_key(|extension| extension.name.resolve(raw, text));
         let mut pairs = self.extensions.windows(2);
         let repeated = pairs.find_map(|pair| match pair {

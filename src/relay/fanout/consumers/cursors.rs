@@ -86,7 +86,8 @@ impl Consumers {
         connections.sort_unstable();
         connections.dedup();
         connections.drain(..).for_each(|conn| self.send_cursor(out, conn));
-        (self.owed_cursors, self.owed_connections) = (owed, connections);
+        self.owed_cursors = owed;
+        self.owed_connections = connections;
     }
 
     /// Stores the WebSocket frame with the core's cursor in shared memory.
@@ -139,7 +140,8 @@ impl Consumers {
             self.send_subscription_cursor(out, sub, &text);
             return self.send_live_marker(out, sub, scope);
         };
-        let (opening, gap) = (cursors.start(snapshots, unread, &self.cursor, scope), cursors.gap_reason());
+        let opening = cursors.start(snapshots, unread, &self.cursor, scope);
+        let gap = cursors.gap_reason();
         self.release_resume_memory(sub);
         if let Some(text) = opening {
             self.send_subscription_cursor(out, sub, text.as_bytes());

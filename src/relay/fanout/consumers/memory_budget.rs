@@ -41,7 +41,8 @@ impl Consumers {
             let SubscriptionFootprint { whole, resume, .. } = subscription.footprint();
             sums.allowed += (whole / EXEMPT_SHARE).min(EXEMPT_SHARE_BYTES_MAX);
             if resume.is_exempt {
-                (sums.replays, sums.kept) = (sums.replays + resume.temporary_bytes(), sums.kept + resume.kept);
+                sums.replays += resume.temporary_bytes();
+                sums.kept += resume.kept;
             }
         }
         sums
@@ -107,7 +108,8 @@ impl Consumers {
     /// Releases the part of a resume's memory that a subscription no longer needs.
     pub(super) fn release_resume_memory(&mut self, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let (released, is_exempt) = (subscription.release_resume_memory(), subscription.footprint().resume.is_exempt);
+        let released = subscription.release_resume_memory();
+        let is_exempt = subscription.footprint().resume.is_exempt;
         self.charge_resume_memory(is_exempt, released, 0);
     }
 

@@ -77,7 +77,8 @@ impl SubscriptionSpec {
 
     /// Returns the bytes that the subscription would use.
     fn footprint(&self, cores: usize) -> SubscriptionFootprint {
-        let (watched, is_socket) = (self.filter.matching_owners_max(cores), self.id.is_some());
+        let watched = self.filter.matching_owners_max(cores);
+        let is_socket = self.id.is_some();
         let own = subscription::base_footprint(self.id.as_deref(), watched);
         let resume = subscription::resume_footprint(&self.from, self.live, is_socket, watched);
         SubscriptionFootprint {
@@ -114,9 +115,12 @@ pub struct Consumers {
 impl Consumers {
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        let (subscriptions, classes, names) =
-            (Subscriptions::default(), DeliveryClasses::default(), SessionNames::default());
-        let (cursor, disconnected, owed_cursors) = (LiveCursor::new(shared.owners.cores()), Vec::new(), Vec::new());
+        let subscriptions = Subscriptions::default();
+        let classes = DeliveryClasses::default();
+        let names = SessionNames::default();
+        let cursor = LiveCursor::new(shared.owners.cores());
+        let disconnected = Vec::new();
+        let owed_cursors = Vec::new();
         Self {
             shared,
             metrics,
@@ -244,7 +248,8 @@ impl Consumers {
             return;
         }
         let member = self.subscriptions.can_be_class_member(subscription);
-        let (conn, class) = (subscription.conn(), subscription.class());
+        let conn = subscription.conn();
+        let class = subscription.class();
         match (subscription.membership(), member) {
             (ClassMembership::Member { .. }, true) | (ClassMembership::Individual(_), false) => return,
             // Wait until its individually queued frames are sent, so that they do not mix with the class's stream in
@@ -285,8 +290,9 @@ impl Consumers {
     /// stream offset `before`.
     fn remove_from_class_list_at(&mut self, out: &mut dyn Outbox, sub: SubRef, before: u64) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let (conn, class, membership) =
-            (subscription.conn(), subscription.class(), subscription.replace_membership(ClassMembership::Unlisted));
+        let conn = subscription.conn();
+        let class = subscription.class();
+        let membership = subscription.replace_membership(ClassMembership::Unlisted);
         if let ClassMembership::Member { joined, .. } = membership
             && let Some(log) = self.classes.class(class).and_then(|class| class.position_log())
             && let Some(consumer) = self.subscriptions.consumer_mut(conn)
@@ -350,7 +356,8 @@ impl Consumers {
         pieces: &[PendingFrame],
         ends_with_cursor: bool,
     ) {
-        let (member, pieces) = (behind.member, pieces.get(behind.first..).unwrap_or_default());
+        let member = behind.member;
+        let pieces = pieces.get(behind.first..).unwrap_or_default();
         // These frames were not queued, so the member's part of the class's stream ends before them.
         let before = pieces.first().map_or(0, PendingFrame::start);
         let log = self.classes.class(id).and_then(|class| class.position_log());

@@ -31,7 +31,8 @@ impl ConsumerPositionLog {
     /// Creates an empty log for `sessions_max` sessions across all subscriptions.
     #[must_use]
     pub fn new(sessions_max: usize) -> Self {
-        let (log, carried) = (PositionLog::new(sessions_max), PositionLog::new(sessions_max));
+        let log = PositionLog::new(sessions_max);
+        let carried = PositionLog::new(sessions_max);
         Self { pushed: 1, log, carried, carried_at: 0, counted: 0, sessions_max }
     }
 

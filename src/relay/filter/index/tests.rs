@@ -111,7 +111,8 @@ fn only_the_grants_whose_prefix_matches_are_candidates() {
 #[test]
 fn filter_inserted_twice_stays_until_removed_twice() {
     let mut index = Index::default();
-    let (tool, all) = (parse_filter(r#"{"type":["tool.*","run.a"]}"#), parse_filter("{}"));
+    let tool = parse_filter(r#"{"type":["tool.*","run.a"]}"#);
+    let all = parse_filter("{}");
     index.insert(&tool, 1);
     index.insert(&tool, 1);
     index.insert(&all, 1);

@@ -62,7 +62,8 @@ impl MemoryStore<'_> {
         let until = selection.last_wanted_arrival();
         while after < until && self.list_next_events(after, selection, merge, visitor) {
             let Some(end) = self.visit_queued_events(until, &mut merge.pending, visitor) else { return };
-            (after, *merge) = (end, ArrivalMerge::default());
+            after = end;
+            *merge = ArrivalMerge::default();
             if !visitor.advance(end, 0) {
                 return;
             }
@@ -151,7 +152,8 @@ impl MemoryStore<'_> {
                 until: other.min(pending.end_arrival(until)),
                 with_duplicates: self.replaces_live,
             };
-            let (mut last, mut cost) = (first, LOOKUP_COST);
+            let mut last = first;
+            let mut cost = LOOKUP_COST;
             let has_room = self.directory.scan(session, order, &mut |event| {
                 last = event.arrival;
                 visitor.on_item(name, ScanItem::Event(event));

@@ -121,13 +121,15 @@ impl EventStore for MemoryStore<'_> {
         walk: &mut RecencyScan,
         selection: &EventSelection<'_>,
     ) -> StoreResult<RecencyScanStep> {
-        let (until, mut skipped) = (selection.last_wanted_arrival(), 0);
+        let until = selection.last_wanted_arrival();
+        let mut skipped = 0;
         // A session in a reused slot began after the walk, so it has no wanted event.
         for (tick, slot, name, buffer) in self.directory.oldest_first_from(walk.rank, walk.slot) {
             if !walk.visited.insert(slot) {
                 continue;
             }
-            (walk.rank, walk.slot) = (tick, slot);
+            walk.rank = tick;
+            walk.slot = slot;
             if selection.filter.admits_session(name) && buffer.first_arrival().is_some_and(|first| first <= until) {
                 return Ok(RecencyScanStep::Session((tick, Arc::clone(name))));
             }

@@ -105,7 +105,8 @@ impl CursorConsumer {
         self.owed_from.get_or_insert(if self.is_owed_all { 0 } else { published.len() });
         assert!(self.filter != ONE_SESSION || cursor.len() == 24, "{cursor} has more than one entry");
         if self.cursor != cursor {
-            (self.cursor, self.published_before_cursor) = (cursor.to_owned(), published.len());
+            self.cursor = cursor.to_owned();
+            self.published_before_cursor = published.len();
         }
         self.uncovered.clear();
         if self.is_live {
@@ -160,7 +161,9 @@ impl CursorConsumer {
     }
 
     fn on_disconnect(&mut self) {
-        (self.at, self.is_live, self.replayed) = (None, false, 0);
+        self.at = None;
+        self.is_live = false;
+        self.replayed = 0;
         self.unparsed.clear();
         self.repeatable.append(&mut self.uncovered);
     }
@@ -211,7 +214,8 @@ impl CursorWorld {
             ..CursorConsumer::default()
         };
         let watchers = (0..2 * FILTERS.len()).map(watcher).collect();
-        let (published, posts) = (Vec::new(), BTreeMap::new());
+        let published = Vec::new();
+        let posts = BTreeMap::new();
         Self {
             random,
             limits,
@@ -242,9 +246,11 @@ impl CursorWorld {
         let mut lines = String::new();
         // A failing disk could store only the later batch of a longer POST.
         for _ in 0..=self.random.below(if self.disk.is_some() { 4 } else { 8 }) {
-            let (agent, is_tool, is_droppable) =
-                (self.random.below(2), self.random.chance(1, 3), self.random.chance(1, 4));
-            let (seq, kind) = (self.published.len(), if is_tool { "tool.started" } else { "progress.step" });
+            let agent = self.random.below(2);
+            let is_tool = self.random.chance(1, 3);
+            let is_droppable = self.random.chance(1, 4);
+            let seq = self.published.len();
+            let kind = if is_tool { "tool.started" } else { "progress.step" };
             let severity = if is_droppable { "info" } else { "notice" };
             lines += &format!(
                 r#"{{"aep":"0.1","id":"e{seq}","type":"{kind}","time":"2026-01-01T00:00:00Z","source":"x","agent":"a{agent}","session":"s{session}","seq":{seq},"severity":"{severity}"}}"#
@@ -261,8 +267,10 @@ impl CursorWorld {
     }
 
     fn connect(&mut self, index: usize) {
-        let (watcher, core) = (&mut self.watchers[index], self.random.index(self.machine.cores.len()));
-        let (filter, cursor) = (FILTERS[watcher.filter], &watcher.cursor);
+        let watcher = &mut self.watchers[index];
+        let core = self.random.index(self.machine.cores.len());
+        let filter = FILTERS[watcher.filter];
+        let cursor = &watcher.cursor;
         if watcher.at.is_some() {
             return;
         }
@@ -391,7 +399,8 @@ impl CursorWorld {
             self.crashes += 1;
             return;
         }
-        let ((heir, left), mut saved) = (crossbeam_channel::unbounded(), Vec::new());
+        let (heir, left) = crossbeam_channel::unbounded();
+        let mut saved = Vec::new();
         for mut core in ended.cores {
             core.protocol.owner_mut().set_snapshot_sender(heir.clone());
             core.protocol.on_end();
@@ -453,7 +462,9 @@ impl CursorWorld {
 
 #[test]
 fn every_event_is_delivered_or_covered_by_a_gap_notice() {
-    let (mut cuts_in_replay, mut gaps, mut stalls) = (0, 0, 0);
+    let mut cuts_in_replay = 0;
+    let mut gaps = 0;
+    let mut stalls = 0;
     for_each_seed(SEEDS, |seed| {
         let mut world = CursorWorld::new(seed);
         world.run();

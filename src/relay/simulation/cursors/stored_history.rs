@@ -11,7 +11,8 @@ impl CursorWorld {
         let mut world = Self::new(seed);
         world.disk = Some(SimulatedDisk::attach(&mut world.machine, SimulatedDisk::empty_database(age), 1));
         // Memory evicts as the seed decides, but only the age limit loses events.
-        (world.is_roomy, world.is_cramped) = (age == FOREVER, age != FOREVER);
+        world.is_roomy = age == FOREVER;
+        world.is_cramped = age != FOREVER;
         world
     }
 
@@ -54,7 +55,8 @@ impl CursorWorld {
 
 /// Runs the simulation, and checks that the disk has failed and that only the age limit has caused gaps.
 fn run_seeds(age: Duration) {
-    let (mut gaps, mut refusals) = (0, 0);
+    let mut gaps = 0;
+    let mut refusals = 0;
     for_each_seed(SEEDS / 10, |seed| {
         let mut world = CursorWorld::with_stored_history(seed, age);
         world.run();

@@ -31,7 +31,8 @@ impl World {
                 for session in 0..self.sessions.len() {
                     if self.random.chance(1, 3) {
                         let of = &self.sessions[session];
-                        let (first, next) = (of.first_seq, of.next_seq);
+                        let first = of.first_seq;
+                        let next = of.next_seq;
                         // Pick a position far before the first event, just before it, or within the session.
                         asked.push((session, self.random.pick(&[0, 3, first - 1, first, (first + next) / 2])));
                     }
@@ -49,7 +50,9 @@ impl World {
         if self.clients.iter().filter(|client| client.alive).count() > 12 {
             return;
         }
-        let (core, want, start) = (self.random_core(), self.random_filter(), self.random_start());
+        let core = self.random_core();
+        let want = self.random_filter();
+        let start = self.random_start();
         let live = !self.random.chance(1, 4);
         self.open_stream(core, want, start, live);
     }
@@ -66,7 +69,8 @@ impl World {
             ModelStart::All => "all".to_owned(),
             ModelStart::Positions(asked) => percent_encode(&positions_json(asked)),
         };
-        let (filter, live_is) = (percent_encode(&want.json()), u8::from(live));
+        let filter = percent_encode(&want.json());
+        let live_is = u8::from(live);
         let line = format!("GET /stream?filter={filter}&from={from}&live={live_is}");
         let at = self.machine.connect(core, SimRequest::new(&line, ""));
         let mut client = Client::new(at, false);
@@ -99,7 +103,9 @@ impl World {
         if parties.is_empty() {
             return;
         }
-        let (party, want, start) = (self.random.pick(&parties), self.random_filter(), self.random_start());
+        let party = self.random.pick(&parties);
+        let want = self.random_filter();
+        let start = self.random_start();
         self.send_subscribe(party, want, start);
     }
 
@@ -184,7 +190,8 @@ impl World {
                 }
             }
         }
-        let (core, want) = (self.random_core(), self.clients[index].subs[0].want);
+        let core = self.random_core();
+        let want = self.clients[index].subs[0].want;
         if self.random.chance(1, 2) {
             self.open_stream(core, want, ModelStart::Positions(seen), true);
         } else {

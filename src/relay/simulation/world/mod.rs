@@ -149,9 +149,11 @@ impl World {
                 24 => self.overflow_write_queues(),
                 _ => {
                     let core = self.random.index(self.machine.cores.len());
-                    let (admits, room) = (self.random_backpressure(), self.random_backpressure());
+                    let admits = self.random_backpressure();
+                    let room = self.random_backpressure();
                     let out = &mut self.machine.cores[core].out;
-                    (out.admits, out.ingest_room) = (admits, room);
+                    out.admits = admits;
+                    out.ingest_room = room;
                     self.machine.run_iteration_under_load(core, &mut self.random);
                     self.machine.check_invariants();
                 }
@@ -194,7 +196,9 @@ impl World {
     /// Checks and records the responses to POSTs.
     fn receive_responses(&mut self) {
         let step = self.step;
-        let (machine, sent, sessions) = (&mut self.machine, &mut self.sent, &mut self.sessions);
+        let machine = &mut self.machine;
+        let sent = &mut self.sent;
+        let sessions = &mut self.sessions;
         self.posts.retain(|post| {
             let Some(response) = machine.socket(post.at).and_then(|socket| socket.answers.pop_front()) else {
                 return true;

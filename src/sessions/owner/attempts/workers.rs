@@ -103,12 +103,15 @@ fn revoke_leases(desk: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<Pe
         session.last_traffic = at.now;
         session.deliveries.revoke_lease(key, why, at.now);
         let Some(pending) = session.deliveries.get(key) else { continue };
-        let (session, PendingKey { sequence, subscription }) = (session.incarnation, key);
+        let session = session.incarnation;
+        let PendingKey { sequence, subscription } = key;
         let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.is_suspect().into() };
         desk.ledger.add_delivery_edit(DeliveryEdit::ReleaseLease(row));
         // Without this row, a restart would give back the attempt that the failure used.
         if let Some(nack) = pending.nack().filter(|_| desk.ledger.can_accept_edits()) {
-            let (attempt, at_ms, error) = (pending.attempts(), unix_millis(at.time), nack.error.to_string());
+            let attempt = pending.attempts();
+            let at_ms = unix_millis(at.time);
+            let error = nack.error.to_string();
             let row = RejectionRow { session, sequence, subscription, attempt, at_ms, error, retryable: true };
             desk.ledger.add_retried_edit(Edit::Reject(row));
         }

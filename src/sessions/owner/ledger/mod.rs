@@ -160,7 +160,8 @@ impl Ledger {
         at: Moment,
         shared: &SessionsShared,
     ) {
-        let (window, capacity) = (shared.dedup.window, shared.dedup_capacity());
+        let window = shared.dedup.window;
+        let capacity = shared.dedup_capacity();
         if window.is_zero() {
             return;
         }
@@ -317,7 +318,8 @@ impl Ledger {
         }
         self.ticket += 1;
         self.settled_again.clear();
-        let (posted, kept) = (std::mem::take(&mut self.posted), std::mem::take(&mut self.kept));
+        let posted = std::mem::take(&mut self.posted);
+        let kept = std::mem::take(&mut self.kept);
         self.store.commit_with_delivery_edits(
             self.core,
             self.ticket,

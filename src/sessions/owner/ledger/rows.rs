@@ -53,7 +53,8 @@ pub fn reserve_sequences(stored: &mut OpenSession) -> Option<SessionRow> {
 /// Returns the edits that drop the events of a replayable log that exceed its age or size limit. Events are dropped in
 /// steps of `STEP_EVENTS` or `STEP_TIME`.
 pub fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
-    let (since, next) = (replayable.replayable_since?, replayable.log.next());
+    let since = replayable.replayable_since?;
+    let next = replayable.log.next();
     let is_step = |(at, sequence): &(Now, u64)| at.after(STEP_TIME).is_due(now) || sequence + STEP_EVENTS <= next;
     let covered = replayable.steps.back().map_or(since, |(_, sequence)| *sequence);
     if covered < next && replayable.steps.back().is_none_or(is_step) {

@@ -29,11 +29,13 @@ pub(super) fn retain_accepting_subscriptions(
     matched: &mut Vec<MatchedSubscription>,
 ) -> bool {
     let content = Fingerprint::from_event(event.json());
-    let (mut taken, mut skips_own, mut repeats) = (0, false, Vec::new());
+    let mut taken = 0;
+    let mut skips_own = false;
+    let mut repeats = Vec::new();
     matched.retain(|&MatchedSubscription { by, mode }| {
         let Some(session) = desk.book.get(by.session).filter(|_| mode.is_tracked()) else { return true };
-        let (incarnation, is_id_limit_reached) =
-            (session.incarnation, session.deliveries.is_event_id_at_limit(event.id()));
+        let incarnation = session.incarnation;
+        let is_id_limit_reached = session.deliveries.is_event_id_at_limit(event.id());
         let fingerprint = content.for_subscription(incarnation, by.number);
         if desk.ledger.dedup_window().contains(fingerprint, at.now) {
             event.mark_subscriber_matched();

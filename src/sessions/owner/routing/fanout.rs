@@ -53,7 +53,8 @@ impl BatchFanout {
             return None;
         }
         let mut groups: Vec<(Subject<'_>, Vec<MatchedSubscription>, EventBits)> = Vec::new();
-        let (mut count, mut matches) = (0, 0);
+        let mut count = 0;
+        let mut matches = 0;
         for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| is_batchable(one, origin))
         {
             let subject = subject(event);
@@ -103,7 +104,8 @@ impl BatchFanout {
 
     /// Serves the next sessions. Returns the batch if some are left.
     pub(crate) fn advance(mut self, desk: &mut OwnerState, at: Moment) -> Option<Self> {
-        let (mut bytes, mut events) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut events = Vec::new();
         for targets in self.targets[self.done..].chunk_by(|one, next| one.0 == next.0) {
             if bytes >= BYTES_PER_TURN {
                 break;

@@ -15,7 +15,8 @@ use crate::store::Edit;
 pub(super) fn send(desk: &mut OwnerState, at: Moment, to: SessionRef, event: &SessionEvent, delivery: &LoggedDelivery) {
     let Some(session) = desk.book.get_mut(to).filter(|session| session.viewers.has_live()) else { return };
     let LoggedDelivery { sequence, mode, .. } = *delivery;
-    let (mut highest, mut is_queued) = (delivery.attempt, mode.is_tracked());
+    let mut highest = delivery.attempt;
+    let mut is_queued = mode.is_tracked();
     for &subscription in &delivery.subscriptions {
         if session.deliveries.queues().options(subscription).is_some() {
             continue;
@@ -28,7 +29,9 @@ pub(super) fn send(desk: &mut OwnerState, at: Moment, to: SessionRef, event: &Se
         let Some((attempt, stamp)) = start_lease(&mut session.deliveries, key, event, at) else { continue };
         highest = highest.max(Some(stamp));
         if !delivery.is_attempt_stored {
-            let (session, attempts, at_ms) = (session.incarnation, attempt.number, unix_millis(at.time));
+            let session = session.incarnation;
+            let attempts = attempt.number;
+            let at_ms = unix_millis(at.time);
             desk.ledger.add_retried_edit(Edit::Attempt { session, sequence, subscription, attempts, at_ms });
         }
     }

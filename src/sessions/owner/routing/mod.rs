@@ -148,7 +148,8 @@ fn append_and_send(
     // No producer retries the relay's own notices, so they cannot arrive twice if their commit fails.
     let is_notice = || event.kind() == "event.dead_lettered" && event.source() == relay_events::SOURCE;
     let awaits_commit = mode.is_tracked() && !is_notice();
-    let (deliveries, is_held) = (&session.deliveries, awaits_commit || !session.held.is_empty());
+    let deliveries = &session.deliveries;
+    let is_held = awaits_commit || !session.held.is_empty();
     let mut tracked = matched.iter().filter(|matched| matched.mode.is_tracked());
     let is_queued =
         mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
@@ -233,7 +234,8 @@ fn track_delivery(
         && !pending.is_expired_or_exhausted(at.now)
         && session.deliveries.queues().options(number).is_none()
     {
-        (row.attempts, row.last_attempt_at_ms) = (1, Some(now_ms));
+        row.attempts = 1;
+        row.last_attempt_at_ms = Some(now_ms);
     }
     session.deliveries.track(key, pending);
     desk.ledger.add_edit(Edit::Track(row), Some(LedgerEntry::Tracked(of, key)));
@@ -263,7 +265,9 @@ pub fn dead_letter(
     };
     let payload = notice.payload_with_sequence(Some(key.sequence).filter(|sequence| *sequence > 0));
     if let Some(count) = desk.shared.dead_letter_log.record(at.now) {
-        let (name, event, attempts) = (&session.name, pending.event_id(), pending.attempts());
+        let name = &session.name;
+        let event = pending.event_id();
+        let attempts = pending.attempts();
         let error = std::str::from_utf8(fault).ok().and_then(|error| value_at(error, 0)?.member("message")?.string());
         warn!(
             "event {event:?} of session {name:?} became a dead letter after {attempts} attempts: {:?} ({count} new dead \

@@ -184,7 +184,8 @@ impl AttachedStreams {
         let cores = self.live_cores();
         self.streams.values_mut().for_each(|viewer| viewer.is_live = false);
         self.live.clear();
-        (self.unconfirmed, self.probe) = (0, None);
+        self.unconfirmed = 0;
+        self.probe = None;
         cores
     }
 
@@ -195,7 +196,8 @@ impl AttachedStreams {
         }
         let is_due = self.next_backlog_notice.is_none_or(|at| at.is_due(now));
         if is_due {
-            (self.has_backlog, self.next_backlog_notice) = (true, Some(now.after(BACKLOG_NOTICE_TIME)));
+            self.has_backlog = true;
+            self.next_backlog_notice = Some(now.after(BACKLOG_NOTICE_TIME));
         }
         is_due
     }
@@ -233,7 +235,8 @@ impl AttachedStreams {
         }
         if self.live.is_empty() {
             self.fresh = Vec::new();
-            (self.unconfirmed, self.probe) = (0, None);
+            self.unconfirmed = 0;
+            self.probe = None;
         }
         true
     }
@@ -277,7 +280,8 @@ impl AttachedStreams {
 
     /// Takes the queued text, if there is any.
     pub fn take_live_text(&mut self) -> Option<LiveText> {
-        let (text, is_paced) = (std::mem::take(&mut self.fresh), std::mem::take(&mut self.is_paced));
+        let text = std::mem::take(&mut self.fresh);
+        let is_paced = std::mem::take(&mut self.is_paced);
         self.expected_bytes = text.len();
         self.unconfirmed += text.len();
         (!text.is_empty()).then(|| LiveText { text, cores: self.live_cores(), is_paced })
@@ -299,7 +303,8 @@ mod tests {
     #[test]
     fn queued_text_goes_only_to_cores_with_live_streams() {
         let conn = |slot| ConnId { slot, generation: 0 };
-        let (one, two) = (CoreId(1), CoreId(2));
+        let one = CoreId(1);
+        let two = CoreId(2);
         let mut viewers = AttachedStreams::default();
         viewers.attach(one, conn(1));
         assert!(!viewers.write(|text| text.push(b'a')), "no viewer is live");

@@ -89,7 +89,8 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(to).filter(|session| session.viewers.has_live()) else {
             return bytes;
         };
-        (session.last_shown, session.last_traffic) = (session.log.next() - 1, now);
+        session.last_shown = session.log.next() - 1;
+        session.last_traffic = now;
         let first = session.log.next() - events.len() as u64;
         // A cursor is a prefix followed by the sequence.
         let mut middle = [BEFORE_CURSOR, &session.cursor(0)].concat();

@@ -51,7 +51,8 @@ impl SessionTable {
         let Some(fresh) = self.sessions.get_mut(of).and_then(|session| session.viewers.take_live_text()) else {
             return;
         };
-        let (text, is_paced) = (Arc::new(fresh.text), fresh.is_paced);
+        let text = Arc::new(fresh.text);
+        let is_paced = fresh.is_paced;
         let live = |core| (core, SessionMail::Live { session: of, text: Arc::clone(&text), is_paced });
         self.outgoing.extend(fresh.cores.iter().map(live));
     }

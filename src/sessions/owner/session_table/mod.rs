@@ -191,7 +191,9 @@ impl SessionTable {
         ended.stage = SessionStage::Ending;
         if !self.dormant.remove(session, ended) {
             self.shared.end_session();
-            let (name, tenant, is_local) = (Arc::clone(&ended.name), ended.tenant.clone(), ended.is_local());
+            let name = Arc::clone(&ended.name);
+            let tenant = ended.tenant.clone();
+            let is_local = ended.is_local();
             self.names.remove(&name);
             if !is_local {
                 self.record_ended_session(name, tenant, end, now.after(REMEMBERED_TIME));
@@ -258,7 +260,8 @@ impl SessionTable {
             self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
             self.waiting.extend(since.map(|since| (since, at)));
         }
-        let (after, pending) = (session.retained_bytes(), session.deliveries.len());
+        let after = session.retained_bytes();
+        let pending = session.deliveries.len();
         let before = session.counted_bytes;
         let pending_before = std::mem::replace(&mut session.counted_pending, pending);
         self.busy.update(at, session, pending_before, pending);
@@ -339,7 +342,8 @@ impl SessionTable {
         attempt: Option<AttemptStamp>,
     ) -> usize {
         let Some(session) = self.sessions.get_mut(to) else { return 0 };
-        let (mut bytes, fresh_bytes) = (0, &mut self.fresh_bytes);
+        let mut bytes = 0;
+        let fresh_bytes = &mut self.fresh_bytes;
         let is_first = session.viewers.write(|text| {
             let before = text.len();
             write_attempt(text, event, has_id.then(|| event.id()), stamp, attempt, session.version);

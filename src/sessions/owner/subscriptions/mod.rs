@@ -207,7 +207,8 @@ fn parse_request(
     });
     // Earlier versions created a second subscription for other options, so there may be several.
     let best = candidates.min();
-    let (existing, is_unchanged) = (best.map(|(.., number)| number), best.is_some_and(|(_, differs, _)| !differs));
+    let existing = best.map(|(.., number)| number);
+    let is_unchanged = best.is_some_and(|(_, differs, _)| !differs);
     if existing.and_then(|number| session.subscriptions.get(&number)).is_some_and(|known| known.mode != mode) {
         return Err(subscription_rejected_error(
             "queue: this queue has another delivery_mode; use that mode or another name".into(),
@@ -246,7 +247,8 @@ fn read_options(
             number => Ok(number),
         }
     };
-    let (max_in_flight, prefetch) = (number("max_in_flight", IN_FLIGHT_RANGE)?, number("prefetch", IN_FLIGHT_RANGE)?);
+    let max_in_flight = number("max_in_flight", IN_FLIGHT_RANGE)?;
+    let prefetch = number("prefetch", IN_FLIGHT_RANGE)?;
     let ack_timeout_ms = number("ack_timeout_ms", ACK_TIMEOUT_RANGE)?.map(|timeout| timeout as u64);
     let is_shared =
         match payload.non_null_member("distribution").map(|value| value.string().unwrap_or_default()).as_deref() {

@@ -38,7 +38,8 @@ pub(super) fn update_options(desk: &mut OwnerState, at: Moment, of: Subscription
             find_superseded(session, of.number, posted).and_then(|index| remove_superseded(desk, of.session, index));
         earlier.map_or_else(|| desk.announcer.id("sub", at.time).into(), |earlier| earlier.id)
     };
-    let (source, row) = (request.source().into(), 0);
+    let source = request.source().into();
+    let row = 0;
     let replaced = replace_current_request(
         desk,
         at,
@@ -101,7 +102,9 @@ pub(crate) fn restore_superseded(desk: &mut OwnerState, of: SessionRef, row: Sub
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let number = u32::try_from(row.last_sequence).ok().filter(|number| session.subscriptions.contains_key(number));
     let Some(number) = number else { return };
-    let (id, source, posted) = (row.id.into(), row.source.into(), row.filter.into());
+    let id = row.id.into();
+    let source = row.source.into();
+    let posted = row.filter.into();
     push_superseded(session, SupersededRequest { subscription: number, row: row.number, id, source, posted });
     desk.subscribers.update_id_index(&desk.book, SubscriptionRef { session: of, number }, true);
 }

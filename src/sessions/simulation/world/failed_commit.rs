@@ -35,7 +35,8 @@ impl World {
 
         let count =
             |outcome| self.sent.iter().filter(|sent| sent.kind == "task.started" && sent.outcome == outcome).count();
-        let (accepted, failed) = (count(PostOutcome::Accepted), count(PostOutcome::Failed));
+        let accepted = count(PostOutcome::Accepted);
+        let failed = count(PostOutcome::Failed);
         assert!(accepted > 0 && failed > 0 && accepted + failed == EVENTS, "{accepted} accepted, {failed} failed");
         assert_eq!(
             self.store.query_strings("SELECT sequence || ' ' || subscription FROM pending").len(),

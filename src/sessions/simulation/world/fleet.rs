@@ -188,7 +188,8 @@ impl World {
     fn produce_task(&mut self, fleet: &mut Fleet, number: usize) {
         let duration = if self.random.chance(1, 5) { 60_000 + self.random.below(300_000) } else { 0 };
         let mut task = event("task.submitted", &(number / 2).to_string(), json!({"task": number, "ms": duration}));
-        (task["source"], task["task_id"]) = (json!(format!("p{}", number % 2)), json!(format!("job{number}")));
+        task["source"] = json!(format!("p{}", number % 2));
+        task["task_id"] = json!(format!("job{number}"));
         fleet.retries.push((self.clock, task.clone()));
         if self.random.chance(1, 4) {
             self.post_to_a_failing_store(&task);

@@ -86,7 +86,8 @@ impl World {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random(seed);
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
-        let (has_large_logs, has_short_timeouts) = (random.chance(2, 3), random.chance(1, 4));
+        let has_large_logs = random.chance(2, 3);
+        let has_short_timeouts = random.chance(1, 4);
         let is_steady = !has_short_timeouts && random.chance(1, 4);
         let limits = random_limits(&mut random, has_large_logs, has_short_timeouts);
         let store = SteppedStore::new();
@@ -152,9 +153,11 @@ impl World {
 
     fn run_core_iteration(&mut self, core: usize) {
         self.advance_core_clock(core);
-        let (admits, room) = (self.random_backpressure(), self.random_backpressure());
+        let admits = self.random_backpressure();
+        let room = self.random_backpressure();
         let out = &mut self.machine.cores[core].out;
-        (out.admits, out.ingest_room) = (admits, room);
+        out.admits = admits;
+        out.ingest_room = room;
         self.machine.run_iteration_under_load(core, &mut self.random);
         self.clock = self.clock.max(self.began + self.machine.cores[core].out.now.0);
     }
@@ -210,7 +213,8 @@ impl World {
         let session = self.pick_session();
         self.close_session(session);
         if !self.sessions[session].is_local() {
-            let (name, tenant) = (format!("s{}", self.sessions.len()), self.sessions[session].tenant);
+            let name = format!("s{}", self.sessions.len());
+            let tenant = self.sessions[session].tenant;
             self.sessions.push(SimulatedSession::new(name, tenant));
             self.logs.push(BTreeMap::new());
         }

@@ -49,7 +49,8 @@ impl World {
     /// Posts events into a session, which is opened if it does not exist.
     pub(super) fn post(&mut self, session: usize, write: impl FnOnce(&mut Self, &mut String)) {
         self.clock += 1;
-        let (mut body, first) = (String::new(), self.sent.len());
+        let mut body = String::new();
+        let first = self.sent.len();
         self.append_event(&mut body, session, "session.opened", "{}", "");
         write(self, &mut body);
         let line = format!("POST /aep/events?{}", self.sessions[session].query_string());
@@ -78,8 +79,10 @@ impl World {
             more.push_str(&format!(r#","expires_at":"{}""#, format_rfc3339(at)));
         }
         if self.random.chance(1, 2) {
-            let (most, wait) = (1 + self.random.below(4), 10 + self.random.below(500));
-            let (backoff, by) = (self.random.below(200), 1 + self.random.below(3));
+            let most = 1 + self.random.below(4);
+            let wait = 10 + self.random.below(500);
+            let backoff = self.random.below(200);
+            let by = 1 + self.random.below(3);
             more.push_str(&format!(
                 r#","delivery":{{"retry":{{"max_attempts":{most},"ack_timeout_ms":{wait},"backoff_ms":{backoff},"backoff_multiplier":{by}}}}}"#,
             ));
@@ -92,7 +95,8 @@ impl World {
             return;
         }
         let session = self.pick_session();
-        let (types, mode) = (self.random.pick(&FILTERS), self.random.pick(&MODES));
+        let types = self.random.pick(&FILTERS);
+        let mode = self.random.pick(&MODES);
         let places: Vec<&ParsedCursor> = self.logs[session].keys().collect();
         let wants_replay = mode != "best_effort" && !places.is_empty() && self.random.chance(2, 3);
         let after = wants_replay.then(|| self.random.pick(&places).clone());
@@ -106,7 +110,9 @@ impl World {
         let payload = format!(r#"{{"types":["{types}","unique.n{unique}"],"delivery_mode":"{mode}"{from}{queue}}}"#);
         self.post(session, |world, body| {
             let request = world.append_event(body, session, "subscription.requested", &payload, "");
-            let (id, created, cancelled) = (None, None, None);
+            let id = None;
+            let created = None;
+            let cancelled = None;
             world.subscriptions.push(Subscription {
                 request,
                 session,
@@ -153,7 +159,8 @@ impl World {
             return;
         }
         let index = self.random.pick(&known);
-        let (session, id) = (self.subscriptions[index].session, self.subscriptions[index].id.clone().unwrap());
+        let session = self.subscriptions[index].session;
+        let id = self.subscriptions[index].id.clone().unwrap();
         self.post(session, |world, body| {
             let payload = format!(r#"{{"subscription_id":"{id}"}}"#);
             world.subscriptions[index].cancelled =
@@ -172,7 +179,8 @@ impl World {
             open.into_iter().filter(|reply| self.replies[*reply].session == session).take(20).collect();
         self.post(session, |world, body| {
             for reply in some {
-                let (event, refuses) = (world.replies[reply].event.clone(), world.replies[reply].refuses);
+                let event = world.replies[reply].event.clone();
+                let refuses = world.replies[reply].refuses;
                 let (kind, more) = match refuses {
                     None => ("event.acknowledged", String::new()),
                     Some(retryable) => ("event.rejected", format!(r#","error":{{"retryable":{retryable}}}"#)),

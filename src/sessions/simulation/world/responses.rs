@@ -67,7 +67,8 @@ impl World {
             let cause = text_after_first(&message.data, "\"causation_id\":\"").and_then(event_index_from_id).unwrap();
             let id = text_after_first(&message.data, "\"subscription_id\":\"").map(str::to_owned);
             if let Some(created) = self.subscriptions.iter_mut().find(|created| created.request == cause) {
-                (created.id, created.created) = (id, message.place.clone());
+                created.id = id;
+                created.created = message.place.clone();
             }
         }
         let is_tracked = !message.data.contains(r#""mode":"best_effort""#);

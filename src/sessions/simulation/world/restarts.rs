@@ -18,7 +18,8 @@ impl World {
         let store = std::mem::replace(&mut self.store, SteppedStore::new());
         let (store, recovered) = store.crash(SEQUENCES_RESERVED);
         self.clock += 1;
-        (self.store, self.began) = (store, self.clock);
+        self.store = store;
+        self.began = self.clock;
         let cores = self.random.pick(&[1, 2, 4]);
         let keys = (self.random.next(), self.random.next());
         self.machine = start_process(keys, cores, &self.limits, &self.store, recovered, wall_time(self.clock));
@@ -30,7 +31,8 @@ impl World {
         for core in 0..self.machine.cores.len() {
             self.advance_core_clock(core);
             let out = &mut self.machine.cores[core].out;
-            (out.admits, out.ingest_room) = (Admits::Everything, Admits::Everything);
+            out.admits = Admits::Everything;
+            out.ingest_room = Admits::Everything;
         }
         let store = &mut self.store;
         self.machine.drain(&mut self.random, |machine, random, core| {

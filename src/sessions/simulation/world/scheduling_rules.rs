@@ -210,7 +210,8 @@ impl<'a> RuleCheck<'a> {
             task.restarted_holder = (gets_tasks_again && task.attempt < task.max_attempts).then_some(index);
         }
         worker.acks.clear();
-        (worker.is_parallel, worker.has_reported) = (false, false);
+        worker.is_parallel = false;
+        worker.has_reported = false;
         worker.restarts += 1;
         if !keeps_name {
             worker.name = format!("{:?}{index}-{}", worker.conduct, worker.restarts);
@@ -286,7 +287,8 @@ impl<'a> RuleCheck<'a> {
                 let delivery = serde_json::from_str::<Value>(&message.data).unwrap()["delivery"].take();
                 let number: usize = message.id.parse().unwrap();
                 let task = &mut self.tasks[number];
-                (task.starts, task.attempt) = (task.starts + 1, delivery["attempt"].as_u64().unwrap());
+                task.starts += 1;
+                task.attempt = delivery["attempt"].as_u64().unwrap();
                 eprintln!("{} ms: {} starts {number}: {task:?}", self.world.clock, worker.name);
                 assert!(task.starts == task.attempt && task.starts <= task.max_attempts && !task.is_done, "rule 2");
                 task.restarted_holder = None;
@@ -338,7 +340,8 @@ impl<'a> RuleCheck<'a> {
 
     /// Checks rule 4, and that no worker exceeds its credit.
     fn check_no_task_waits(&mut self) {
-        let (now, mut ready) = (self.world.clock, self.ready_tasks());
+        let now = self.world.clock;
+        let mut ready = self.ready_tasks();
         let before: Vec<_> = self.tasks.iter().map(|task| task.attempt).collect();
         self.receive_tasks();
         ready.retain(|number| self.tasks[*number].attempt == before[*number]);

@@ -59,7 +59,8 @@ impl World {
         for listener in (0..self.listeners.len()).rev() {
             let at = self.listeners[listener].at;
             let socket = self.machine.socket(at).unwrap();
-            let (received, answer) = (std::mem::take(&mut socket.received), socket.answers.pop_front());
+            let received = std::mem::take(&mut socket.received);
+            let answer = socket.answers.pop_front();
             let is_over = answer.is_some() || (socket.is_closing() && socket.queued == 0);
             let session = self.listeners[listener].session;
             for message in self.listeners[listener].parse(&received) {

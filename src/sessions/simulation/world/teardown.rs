@@ -54,7 +54,8 @@ impl World {
         self.complete_all_posts();
         self.check_accepted_events_stored();
         // A `session.closed` that was lost in a crash is repeated. Otherwise its session would wait for a week.
-        let (stored, open) = (self.store.query_strings("SELECT name FROM session"), self.open_sessions());
+        let stored = self.store.query_strings("SELECT name FROM session");
+        let open = self.open_sessions();
         for session in (0..self.sessions.len()).filter(|session| !open.contains(session)) {
             if stored.contains(&self.sessions[session].name) {
                 self.close_session(session);
@@ -108,7 +109,8 @@ impl World {
         for table in ["session", "subscription", "pending", "event"] {
             assert_eq!(self.store.count_rows(table), 0, "rows remain in {table}");
         }
-        let (mut letters, mut acked) = (BTreeMap::new(), BTreeSet::new());
+        let mut letters = BTreeMap::new();
+        let mut acked = BTreeSet::new();
         for edit in self.store.edits() {
             match edit {
                 Edit::SaveDeadLetter(row) => _ = letters.insert(&row.id, row),

@@ -37,9 +37,11 @@ impl AccountsDatabase {
         let now = now_ms();
         let epoch = self.lock_account_and_prune_credentials(user, now)?;
         let secret = generate().map_err(|error| SqlError::Failed(error.to_string()))?;
-        let (id, hash) = (Uuid::new_v4(), SecretHash::from_secret(secret.as_bytes()).hex());
+        let id = Uuid::new_v4();
+        let hash = SecretHash::from_secret(secret.as_bytes()).hex();
         let expiry = lifetime.map(|lifetime| now + lifetime.as_millis() as i64);
-        let (is_token, scopes) = (scopes.is_none(), scopes.unwrap_or(Scopes::ALL));
+        let is_token = scopes.is_none();
+        let scopes = scopes.unwrap_or(Scopes::ALL);
         let Scopes { rpc, read, write } = scopes;
         let values = values![id, user.0, hash_prefix(&hash), &*hash, is_token, rpc, read, write, epoch, now, expiry];
         self.sql.run(statements::ADD_CREDENTIAL, values)?;
@@ -68,7 +70,8 @@ impl AccountsDatabase {
         if let Some(mut known) = self.query_row(statements::CREDENTIAL_ACCOUNT, values![credential.0])? {
             return Ok(bearer(UserId(known.next(SqlValue::uuid)?)));
         }
-        let (now, expiry) = (now_ms(), expires_ms.min(EXPIRY_MS_MAX) as i64);
+        let now = now_ms();
+        let expiry = expires_ms.min(EXPIRY_MS_MAX) as i64;
         // `iat` is rounded down to seconds. A JWT from the same second as a deletion or revocation counts as issued
         // after it.
         let issued_before = jwt.issued_ms.map_or(i64::MAX, |issued| issued.min(EXPIRY_MS_MAX) as i64 + 1000);
@@ -176,7 +179,8 @@ impl AccountsDatabase {
         let Some(mut ended) = self.query_row(statements::END_CREDENTIAL, values![credential.0])? else {
             return Ok(false);
         };
-        let (user, is_token) = (ended.next(SqlValue::uuid)?, ended.next(SqlValue::boolean)?);
+        let user = ended.next(SqlValue::uuid)?;
+        let is_token = ended.next(SqlValue::boolean)?;
         if is_token {
             self.sql.run(statements::DROP_TOKEN_USES, values![credential.0])?;
             // A phone whose credential is not known may have used this token.

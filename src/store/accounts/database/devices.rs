@@ -111,7 +111,8 @@ impl AccountsDatabase {
         for mut row in self.sql.run(statements::PUSH_TOKENS, values![user.0, now_ms()])? {
             let platform = row.next(|value| Platform::from_name(&value.text()?))?;
             let token = row.next(SqlValue::text)?;
-            let (jwt_account, jwt_id) = (row.next(|value| Some(value.text()))?, row.next(|value| Some(value.text()))?);
+            let jwt_account = row.next(|value| Some(value.text()))?;
+            let jwt_id = row.next(|value| Some(value.text()))?;
             if jwt_account.is_none_or(|account| (self.jwt_check)(&account, jwt_id.as_deref())) {
                 tokens.push(PushToken { platform, token });
             }
@@ -135,7 +136,8 @@ impl AccountsDatabase {
     }
 
     fn save_presence(&mut self, user: UserId, device: DeviceId, presence: Presence, at_ms: u64) -> SqlResult<bool> {
-        let (word, at_ms) = (presence.as_str(), at_ms.cast_signed());
+        let word = presence.as_str();
+        let at_ms = at_ms.cast_signed();
         let number = self.query_integer(statements::SAVE_PRESENCE, values![word, at_ms, device.0, user.0])?;
         if number == 0 {
             return Ok(false);

@@ -24,7 +24,8 @@ fn create_account(accounts: &mut AccountsDatabase, name: &str) -> UserId {
 
 fn a_secret_authenticates_until_it_is_revoked(db: &TestDatabase) {
     let mut accounts = db.open_for_admin();
-    let (ada, bob) = (create_account(&mut accounts, "ada"), create_account(&mut accounts, "bob"));
+    let ada = create_account(&mut accounts, "ada");
+    let bob = create_account(&mut accounts, "bob");
     let read_only = Scopes { read: true, ..Scopes::default() };
     let (token, token_secret) = accounts.issue(ada, None).unwrap();
     let (key, key_secret) = accounts.issue(bob, Some(read_only)).unwrap();
@@ -57,7 +58,8 @@ fn a_name_belongs_to_one_account(db: &TestDatabase) {
 
 fn a_device_has_one_owner_and_one_type(db: &TestDatabase) {
     let mut accounts = db.open_for_admin();
-    let (ada, bob) = (create_account(&mut accounts, "ada"), create_account(&mut accounts, "bob"));
+    let ada = create_account(&mut accounts, "ada");
+    let bob = create_account(&mut accounts, "bob");
     let mut saved = |user, kind, name| accounts.run_query(&save_device_query(user, 1, kind, name)).unwrap();
     let mut row = new_device_row(ada, 1, DeviceKind::Desktop, "büro");
     assert_eq!(saved(ada, DeviceKind::Desktop, "büro"), AccountQueryResult::Saved(row.clone(), true));
@@ -71,7 +73,8 @@ fn a_device_has_one_owner_and_one_type(db: &TestDatabase) {
 fn devices_above_the_limit_are_refused(db: &TestDatabase) {
     let limits = AccountsLimits { devices_max: 2, ..AccountsLimits::default() };
     let mut accounts = db.config_with_limits(limits).open_for_admin().unwrap();
-    let (ada, bob) = (create_account(&mut accounts, "ada"), create_account(&mut accounts, "bob"));
+    let ada = create_account(&mut accounts, "ada");
+    let bob = create_account(&mut accounts, "bob");
     let mut is_saved =
         |user, number| match accounts.run_query(&save_device_query(user, number, DeviceKind::Phone, "")).unwrap() {
             AccountQueryResult::Saved(..) => true,
@@ -123,7 +126,8 @@ fn a_deleted_device_is_not_found_until_it_is_saved_again(db: &TestDatabase) {
 
 fn a_device_update_changes_only_the_given_fields(db: &TestDatabase) {
     let mut accounts = db.open_for_admin();
-    let (ada, bob) = (create_account(&mut accounts, "ada"), create_account(&mut accounts, "bob"));
+    let ada = create_account(&mut accounts, "ada");
+    let bob = create_account(&mut accounts, "bob");
     accounts.run_query(&save_device_query(ada, 1, DeviceKind::Desktop, "one")).unwrap();
     let mut change = |user, name: Option<&str>, relay_enabled| {
         let name = name.map(str::to_owned);
@@ -151,14 +155,16 @@ fn a_device_update_changes_only_the_given_fields(db: &TestDatabase) {
         }
     }
     let project_directory = Some("/home/ada".to_owned());
-    let (presence, last_seen_at_ms) = (Presence::Reconnecting, Some(1 << 42));
+    let presence = Presence::Reconnecting;
+    let last_seen_at_ms = Some(1 << 42);
     let row = DeviceRow { visible: false, project_directory, presence, last_seen_at_ms, ..row };
     assert_eq!(accounts.devices(ada), Ok(vec![row]));
 }
 
 fn a_registration_looks_up_its_credential_and_device(db: &TestDatabase) {
     let mut accounts = db.open_for_admin();
-    let (ada, bob) = (create_account(&mut accounts, "ada"), create_account(&mut accounts, "bob"));
+    let ada = create_account(&mut accounts, "ada");
+    let bob = create_account(&mut accounts, "bob");
     let (credential, _) = accounts.issue(ada, None).unwrap();
     accounts.run_query(&save_device_query(bob, 1, DeviceKind::Phone, "phone")).unwrap();
     let mut found =
@@ -182,7 +188,8 @@ fn a_registration_looks_up_its_credential_and_device(db: &TestDatabase) {
 
 fn a_push_token_belongs_to_the_last_phone_that_saved_it(db: &TestDatabase) {
     let mut accounts = db.open_for_admin();
-    let (ada, bob) = (create_account(&mut accounts, "ada"), create_account(&mut accounts, "bob"));
+    let ada = create_account(&mut accounts, "ada");
+    let bob = create_account(&mut accounts, "bob");
     for (user, number, kind) in [
         (ada, 1, DeviceKind::Phone),
         (ada, 2, DeviceKind::Phone),

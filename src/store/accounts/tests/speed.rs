@@ -44,7 +44,8 @@ fn measure_registration_rate(site: &TestDatabase) {
     let ask = |number: u64, question| assert!(running.handle.submit_query(CORE, number, question));
     let begin = |number| ask(number, authentication_query(&of(number).2));
     (0..400).for_each(begin);
-    let (mut next, mut noted) = (400, 0);
+    let mut next = 400;
+    let mut noted = 0;
     while noted < DEVICES {
         let AccountsMessage::Answer(_, number, answer) = running.told.recv().unwrap() else { continue };
         let (user, credential, _) = of(number);

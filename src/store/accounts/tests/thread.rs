@@ -39,7 +39,8 @@ fn external_revocations_are_reported_twice(db: &TestDatabase) {
     let before = revoke(&mut accounts);
     let limits = AccountsLimits { look_interval: Duration::from_millis(10), ..AccountsLimits::default() };
     let running = RunningAccounts::from_config(&db.config_with_limits(limits));
-    let (first, second) = (revoke(&mut accounts), revoke(&mut accounts));
+    let first = revoke(&mut accounts);
+    let second = revoke(&mut accounts);
     let told: Vec<AccountsMessage> = running.told.iter().take(4).collect();
     assert!(
         !told.contains(&AccountsMessage::Revoked(ada, before)),

@@ -35,7 +35,8 @@ impl SimulatedAccounts {
         let limits = AccountsLimits { validation_time: Duration::MAX, ..AccountsLimits::default() };
         let database = AccountsDatabase::new(Box::new(sql), VersionPolicy::default(), limits);
         let accounts = OpenAccounts::initialize(database, None, limits).unwrap();
-        let (handle, (sink, told)) = (accounts.handle(), unbounded());
+        let handle = accounts.handle();
+        let (sink, told) = unbounded();
         let tell = Box::new(move |one| sink.send(one).unwrap()) as MessageSink;
         Self { worker: AccountsWorker::new(accounts, Arc::default(), tell), handle, told, fault }
     }

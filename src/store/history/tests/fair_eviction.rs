@@ -12,7 +12,8 @@ const SESSIONS: [(&str, u64); 7] =
 /// Appends an event of about `bytes` bytes that repeats its session's name, and returns its arrival number.
 fn publish(database: &mut HistoryDatabase, (name, principal): (&str, u64), bytes: usize, now_ms: u64) -> u64 {
     let arrival = database.bounds().last.cast_signed() + 1;
-    let (seq, json) = (if name == "late" { arrival % 17 } else { arrival }, name.repeat(bytes / name.len() + 1));
+    let seq = if name == "late" { arrival % 17 } else { arrival };
+    let json = name.repeat(bytes / name.len() + 1);
     let event = IncomingEvent { principal, identity: arrival, label: name, ..incoming_event(name, seq, &json) };
     database.run_urgent_maintenance().unwrap();
     assert_eq!(database.write(|database| database.append(&event, now_ms)), Ok(true));
@@ -21,7 +22,9 @@ fn publish(database: &mut HistoryDatabase, (name, principal): (&str, u64), bytes
 
 /// Checks that each session has lost only its oldest events, that it reports the loss, and that the rest is readable.
 fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: &BTreeMap<&str, Vec<u64>>) {
-    let (mut retained, mut losers, mut reported) = (Vec::new(), Vec::new(), Vec::new());
+    let mut retained = Vec::new();
+    let mut losers = Vec::new();
+    let mut reported = Vec::new();
     for (name, arrivals) in published {
         let session = database.session(name).unwrap().unwrap();
         let mut found: Vec<u64> =
@@ -58,7 +61,8 @@ proptest! {
     fn only_heavy_principals_lose_events_and_every_loss_is_reported(
         steps in prop::collection::vec((0..40_u8, 0..SESSIONS.len(), 1..40_000_usize), 400..500),
     ) {
-        let (mut database, mut published) = (HistoryDatabase::in_memory(SMALL), BTreeMap::<_, Vec<_>>::new());
+        let mut database = HistoryDatabase::in_memory(SMALL);
+        let mut published = BTreeMap::<_, Vec<_>>::new();
         for (now_ms, (action, session, number)) in (0..).zip(steps) {
             let session @ (name, principal) = SESSIONS[session];
             match action {
@@ -96,7 +100,8 @@ proptest! {
 
 #[test]
 fn a_long_flood_around_a_few_old_events_leaves_no_growing_tables() {
-    let (mut database, mut published) = (HistoryDatabase::in_memory(SMALL), BTreeMap::<_, Vec<_>>::new());
+    let mut database = HistoryDatabase::in_memory(SMALL);
+    let mut published = BTreeMap::<_, Vec<_>>::new();
     for number in 0..2000 {
         let (session, bytes) = if number % 30 == 0 { (SESSIONS[5], 10) } else { (SESSIONS[0], 8000) };
         published.entry(session.0).or_default().push(publish(&mut database, session, bytes, number));
@@ -132,7 +137,8 @@ fn an_erasure_at_any_step_of_thinning_leaves_no_copy_in_the_files() {
 #[test]
 fn burst_after_light_traffic_does_not_block_one_write_on_all_segment_copies() {
     let limits = RetentionLimits { bytes: 8 << 20, ..SMALL };
-    let (mut database, mut most) = (HistoryDatabase::in_memory(limits), 0);
+    let mut database = HistoryDatabase::in_memory(limits);
+    let mut most = 0;
     // Each old segment has a few bytes of principal 1 among the events of three others.
     for number in 0..500 {
         publish(&mut database, [("b", 2), ("c", 3), ("d", 4)][number % 3], 8000, 0);

@@ -23,7 +23,8 @@ fn queries_read_no_events_or_index_entries_that_they_can_skip() {
         DELETE FROM chunk_content WHERE follows != 145;
         DELETE FROM block_content WHERE id IN (SELECT content FROM block WHERE arrival NOT BETWEEN 140 AND 200);";
     database.connection.execute_batch(delete).unwrap();
-    let (by_label, by_time) = (TestQuery { label: "failed", ..ANY }, TestQuery { times: 150..=150, ..ANY });
+    let by_label = TestQuery { label: "failed", ..ANY };
+    let by_time = TestQuery { times: 150..=150, ..ANY };
     assert_eq!(read_by_arrival(&database, 0, &by_label), [Some(150)]);
     assert_eq!(read_by_arrival(&database, 0, &TestQuery { prefix: "r", ..ANY }), [Some(100), Some(200)]);
     assert_eq!(list_sessions(&database, &by_label), [(300, "a".into())]);

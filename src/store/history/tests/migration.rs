@@ -117,7 +117,8 @@ fn schema_4_is_migrated_and_its_erasures_count_for_every_owner() {
     let mut database = open(&directory, LIMITS).unwrap();
     assert_eq!(database.erase("newest"), Ok(true));
     let contents = |database: &HistoryDatabase| (database.bounds(), read_by_arrival(database, 0, &AllEventsQuery));
-    let (expected, erased) = (contents(&database), database.bounds().forgotten);
+    let expected = contents(&database);
+    let erased = database.bounds().forgotten;
     assert_eq!(database.may_have_dropped_unread_events(erased - 1, &|_| erased), Ok(false));
     database.connection.execute_batch(DOWNGRADE_TO_SCHEMA_4).unwrap();
     drop(database);

@@ -81,7 +81,8 @@ fn open(directory: &TemporaryDirectory, limits: RetentionLimits) -> Result<Histo
 }
 
 fn incoming_event<'a>(session: &'a str, seq: i64, json: &'a str) -> IncomingEvent<'a> {
-    let (position, json) = (Some((0, seq)), json.as_bytes());
+    let position = Some((0, seq));
+    let json = json.as_bytes();
     IncomingEvent { session, position, identity: seq, time_ms: seq, json, ..IncomingEvent::default() }
 }
 
@@ -101,7 +102,9 @@ fn read_by_position(
     order: fn(Option<IndexKey>) -> ScanOrder,
     query: &dyn IndexQuery,
 ) -> Vec<Option<u64>> {
-    let (session, mut found, mut last) = (database.session(name).unwrap().unwrap(), Vec::new(), None);
+    let session = database.session(name).unwrap().unwrap();
+    let mut found = Vec::new();
+    let mut last = None;
     loop {
         let is_finished = database.visit_session_events(&session, order(last), query, &mut |item, text| {
             let key = match item {
@@ -144,7 +147,8 @@ fn read_by_arrival(database: &HistoryDatabase, mut after: u64, query: &dyn Index
 
 /// Lists the sessions from the newest on, two at a time.
 fn list_sessions(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64, Arc<str>)> {
-    let (mut found, mut next) = (Vec::new(), Some(u64::MAX));
+    let mut found = Vec::new();
+    let mut next = Some(u64::MAX);
     while let Some(before) = next {
         let part;
         (part, next) = database.latest_sessions(before, 2, query).unwrap();
@@ -156,7 +160,8 @@ fn list_sessions(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64
 #[test]
 #[ignore = "slow"]
 fn the_files_stay_within_the_size_limit_and_erasure_leaves_no_copy() {
-    let (directory, limits) = (TemporaryDirectory::new(), RetentionLimits { bytes: 2 << 20, ..LIMITS });
+    let directory = TemporaryDirectory::new();
+    let limits = RetentionLimits { bytes: 2 << 20, ..LIMITS };
     let mut database = open(&directory, limits).unwrap();
     let name = |session: i64| format!("name-{session:03}-of-a-session-{}", "n".repeat(100));
     for seq in 0..3500 {
@@ -200,7 +205,8 @@ fn a_locked_newer_or_damaged_database_is_refused_and_left_unchanged() {
     database.connection.pragma_update(None, "user_version", 7).unwrap();
     drop(database);
     assert!(matches!(open(), Err(StoreError::Newer(_, 7, 6))));
-    let (file, damaged) = (directory.0.join(HISTORY_FILE), vec![b'x'; 20_000]);
+    let file = directory.0.join(HISTORY_FILE);
+    let damaged = vec![b'x'; 20_000];
     fs::remove_dir_all(&directory.0).and_then(|()| fs::create_dir(&directory.0)).unwrap();
     fs::write(&file, &damaged).unwrap();
     assert!(matches!(open(), Err(StoreError::Damaged(..))));
@@ -233,7 +239,8 @@ fn fill_the_disk_and_recover() {
     migration::check_migration_on_a_full_disk();
     let directory = TemporaryDirectory::new();
     let mut database = open(&directory, LIMITS).unwrap();
-    let (text, mut seq) = ("x".repeat(50_000), 0);
+    let text = "x".repeat(50_000);
+    let mut seq = 0;
     while database.ensure_disk_space(text.len() as u64).is_ok() {
         append(&mut database, &format!("s{}", seq % 3), seq, &text, 0).unwrap();
         seq += 1;

@@ -42,9 +42,10 @@ impl HistoryModel {
     fn append(&mut self, database: &mut HistoryDatabase, session: &'static str, number: i64, now_ms: u64) {
         let highest = self.session_events(session).map(|event| event.key.0).max().unwrap_or(NO_PLACEMENT);
         let seq = if session.starts_with("late") { number % 20 } else { highest.1 + 1 };
-        let (position, arrival) = ((number % 7 > 0).then_some((0, seq)), database.bounds().last + 1);
-        let (label, time_ms) =
-            (format!("{}\n{}", (number + 1).trailing_zeros(), number % 3), arrival as i64 + number % 9);
+        let position = (number % 7 > 0).then_some((0, seq));
+        let arrival = database.bounds().last + 1;
+        let label = format!("{}\n{}", (number + 1).trailing_zeros(), number % 3);
+        let time_ms = arrival as i64 + number % 9;
         let event = IncomingEvent {
             session,
             position,
@@ -139,7 +140,9 @@ impl HistoryModel {
     /// Walks from the oldest session on, and writes between the steps.
     fn check_oldest_first_listing(&mut self, database: &mut HistoryDatabase, query: &TestQuery, now_ms: u64) {
         let expected = self.ranked_sessions(query, |name| query.arrival_limit(name));
-        let (mut walked, mut queue, mut search) = (Vec::<(u64, Arc<str>)>::new(), Vec::new(), None);
+        let mut walked = Vec::<(u64, Arc<str>)>::new();
+        let mut queue = Vec::new();
+        let mut search = None;
         for number in now_ms as usize.. {
             let rank = walked.last().map_or(0, |(rank, _)| *rank);
             search = database.oldest_sessions(rank, search, &mut queue, query).unwrap();
@@ -182,7 +185,9 @@ proptest! {
     fn queries_return_what_was_committed_and_not_removed(
         steps in prop::collection::vec((0..50_u8, 0..NAMES.len() + 4, 0..420_i64, any::<[u8; 6]>()), 1..300),
     ) {
-        let (mut database, mut model, mut now_ms) = (HistoryDatabase::in_memory(LIMITS), HistoryModel::default(), 0);
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        let mut model = HistoryModel::default();
+        let mut now_ms = 0;
         for (action, session, number, choices) in steps {
             // Two sessions are longer than the others.
             let name = NAMES.get(session).copied().unwrap_or(["c", "late0"][session % 2]);

@@ -148,7 +148,8 @@ proptest! {
         const STORED_MS: u64 = 1 << 40;
         let mut database = HistoryDatabase::in_memory(LIMITS);
         append(&mut database, "s", 0, "abc", STORED_MS).unwrap();
-        let (mut age_ms, mut behind_for_ms) = (0, 0);
+        let mut age_ms = 0;
+        let mut behind_for_ms = 0;
         for (seq, (days, restarts, ticks)) in (1..).zip(runs) {
             if restarts {
                 database.discard_memory_state();
@@ -195,7 +196,8 @@ fn an_erasure_finishes_while_later_ones_keep_beginning() {
     let mut database = open(&directory, LIMITS).unwrap();
     let name = |number: usize| format!("secret-{number:02}");
     (0..60).for_each(|number| _ = append(&mut database, &name(number), 0, &name(number), 0).unwrap());
-    let (mut rounds, mut finished) = (Vec::new(), 0);
+    let mut rounds = Vec::new();
+    let mut finished = 0;
     while finished < 12 {
         if rounds.is_empty() || database.scrub.is_some() {
             assert_eq!(database.begin_erasure(&name(rounds.len())), Ok(true));

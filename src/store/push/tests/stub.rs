@@ -32,7 +32,8 @@ impl StubPushServer {
         std::thread::spawn(move || {
             // A thread's result keeps an unanswered connection open.
             let threads = listener.incoming().map(|socket| {
-                let (replies, sender) = (Arc::clone(&replies), sender.clone());
+                let replies = Arc::clone(&replies);
+                let sender = sender.clone();
                 std::thread::spawn(move || serve(socket.unwrap(), &replies, &sender))
             });
             threads.collect::<Vec<_>>()

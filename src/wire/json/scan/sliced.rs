@@ -94,7 +94,8 @@ impl SlicedScan {
             }
             let step = match self.next {
                 NextPart::Utf8(_) | NextPart::Beginning => scanner.skip_to_root_value().map(|(kind, start)| {
-                    (self.kind, self.start) = (kind, start);
+                    self.kind = kind;
+                    self.start = start;
                     NextPart::Value
                 }),
                 NextPart::Value => {

@@ -438,7 +438,8 @@ impl MessageDecoder {
             return Ok(None);
         }
         let piece = frame.take_payload_up_to(input, INFLATE_STEP_BYTES);
-        let (bytes_max, ends) = (self.next_bytes_max as usize, frame.fin && frame.left == 0);
+        let bytes_max = self.next_bytes_max as usize;
+        let ends = frame.fin && frame.left == 0;
         let partial = self.partial.get_or_insert_default();
         partial.frame = (frame.left > 0).then_some(frame);
         let Some(message) = &mut partial.message else { return Ok(None) };

@@ -230,7 +230,8 @@ fn message_is_rejected_only_above_the_fragment_limit() {
                 stream.extend(client_frame(CONTINUATION, payload));
             }
             stream.extend(client_frame(FIN | CONTINUATION, payload));
-            let (mut decoder, mut all) = (MessageDecoder::new(LIMIT, LIMIT, 10), Vec::new());
+            let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 10);
+            let mut all = Vec::new();
             feed(&mut decoder, &stream, &mut all);
             let expected =
                 if fits { OwnedIncoming::Text(payload.repeat(fragments)) } else { OwnedIncoming::Fault(1009) };
@@ -316,7 +317,8 @@ fn unacceptable_frame_fails_before_its_mask_arrives() {
 #[test]
 fn oversized_first_message_is_reported_at_once_and_discarded() {
     let first = |frames: &[Vec<u8>], size: usize, held_max: usize| {
-        let (mut decoder, mut all) = (MessageDecoder::new(1_000, 300, 10), Vec::new());
+        let mut decoder = MessageDecoder::new(1_000, 300, 10);
+        let mut all = Vec::new();
         for piece in frames.concat().chunks(size) {
             feed(&mut decoder, piece, &mut all);
             assert!(decoder.held_bytes() <= held_max);
@@ -536,7 +538,8 @@ fn reassembled_message_converts_to_a_vec_without_copying() {
 fn decoder_does_not_stay_paused_after_a_compressed_message_is_too_big() {
     use crate::wire::deflate::{deflate, new_compressor};
 
-    let (limit, mut deflated) = (PAUSE_WORK as usize, Vec::new());
+    let limit = PAUSE_WORK as usize;
+    let mut deflated = Vec::new();
     deflate(Some(&mut new_compressor()), &vec![b' '; 2 * limit], &mut deflated);
     let mut decoder = MessageDecoder::new(limit, limit, 1);
     decoder.accept_compressed();

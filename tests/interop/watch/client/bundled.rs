@@ -39,7 +39,9 @@ fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
         "bash .ci/run node_packages",
         (tsc.exists() && vite.exists()).then_some(()),
     );
-    let (relay, project, address) = (Relay::start_default(), scratch_directory("vite"), free_address());
+    let relay = Relay::start_default();
+    let project = scratch_directory("vite");
+    let address = free_address();
     install(&project, &relay);
     expect_success(Command::new(tsc).current_dir(&project));
     expect_success(Command::new(&vite).arg("build").current_dir(&project));

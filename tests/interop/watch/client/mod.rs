@@ -50,7 +50,8 @@ fn check_survives_disconnect_and_restart(name: &str, start: impl FnOnce(&mut Pag
         })
     };
     let mut relay = start_relay(0, 2);
-    let (port, wire) = (relay.address().port(), Proxy::with_small_buffer(relay.address()));
+    let port = relay.address().port();
+    let wire = Proxy::with_small_buffer(relay.address());
     publish_round(&relay, 0);
     let mut page = open_dashboard(&program, &relay, wire.address);
     start(&mut page);

@@ -29,7 +29,8 @@ impl EventBacklog {
         own_session: &str,
         was_accepted: bool,
     ) -> io::Result<bool> {
-        let (mut oldest_events, mut is_needed) = (String::new(), false);
+        let mut oldest_events = String::new();
+        let mut is_needed = false;
         for (session, event) in self.oldest_event_per_session()? {
             // The hook's own session counts here, so that the hooks of all refused sessions share one record.
             // A background process that is sending a session may have an outdated token.
@@ -68,7 +69,8 @@ impl EventBacklog {
         let Some(standby) = files::try_lock(&self.path.with_extension("standby"))? else { return Ok(()) };
         let _only_one = files::lock(&self.path.with_extension("drain"))?;
         drop(standby);
-        let (mut refused, mut failures) = (HashSet::new(), HashMap::<String, u32>::new());
+        let mut refused = HashSet::new();
+        let mut failures = HashMap::<String, u32>::new();
         loop {
             let mut sessions: Vec<String> =
                 self.oldest_event_per_session()?.into_iter().map(|(session, _)| session).collect();
@@ -175,7 +177,8 @@ mod tests {
     #[test]
     fn a_long_retry_after_is_obeyed_without_holding_the_session_lock() {
         let TemporaryBacklog(backlog) = &TemporaryBacklog::new();
-        let (delay, mut limited_until) = (Duration::from_secs(3), None);
+        let delay = Duration::from_secs(3);
+        let mut limited_until = None;
         let send = |lock: &SendingLock| -> HookResult<()> {
             let Some(until) = limited_until else {
                 limited_until = Some(Instant::now() + delay);

@@ -69,7 +69,9 @@ impl EventBacklog {
         timeout: Duration,
     ) -> io::Result<SendingLock> {
         // A thread waits in the lock's queue, where polling would lose to every hook that does.
-        let (path, session, (sender, locked)) = (self.sending_lock_path(session), session.to_owned(), mpsc::channel());
+        let path = self.sending_lock_path(session);
+        let session = session.to_owned();
+        let (sender, locked) = mpsc::channel();
         let wait = move || drop(sender.send(SendingLock::acquire(&session, path)));
         thread::Builder::new().name("lock".to_owned()).spawn(wait)?;
         locked.recv_timeout(timeout).map_err(|_| {

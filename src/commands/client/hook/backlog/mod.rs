@@ -76,7 +76,8 @@ impl EventBacklog {
     pub(super) fn append(&self, events: &[String]) -> io::Result<()> {
         let _lock = self.lock()?;
         let file = files::open_private(&self.path)?;
-        let (length, mut last) = (file.metadata()?.len(), [b'\n']);
+        let length = file.metadata()?.len();
+        let mut last = [b'\n'];
         let mut text = String::new();
         match length.checked_sub(1) {
             Some(end) => file.read_exact_at(&mut last, end)?,

@@ -80,13 +80,17 @@ fn read_stat(pid: u32) -> Option<ProcessEntry> {
     let stat = read_proc(&format!("{pid}/stat"))?;
     // The fields follow the program's name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    let (state, parent, device, ticks) = (*fields.first()?, fields.get(1)?, fields.get(4)?, fields.get(19)?);
+    let state = *fields.first()?;
+    let parent = fields.get(1)?;
+    let device = fields.get(4)?;
+    let ticks = fields.get(19)?;
     if state == "Z" {
         return None;
     }
     let boot = read_proc("sys/kernel/random/boot_id").unwrap_or_default();
     let device: i32 = device.parse().ok()?;
-    let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xfff00));
+    let major = (device >> 8) & 0xfff;
+    let minor = (device & 0xff) | ((device >> 12) & 0xfff00);
     let terminal = match (major, minor) {
         (136, number) => Some(format!("/dev/pts/{number}").into()),
         (4, number @ ..64) => Some(format!("/dev/tty{number}").into()),

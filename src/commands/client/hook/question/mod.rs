@@ -175,7 +175,8 @@ impl AgentQuestion {
     }
 
     fn new_form(input: &HookInput<'_>, text: &QuestionText<'_>, subject: Option<String>, form: FormContent) -> Self {
-        let (prompt, fields) = (Some(form.prompt.into()), form.fields);
+        let prompt = Some(form.prompt.into());
+        let fields = form.fields;
         match fields.filter(|fields| !fields.is_empty()).and_then(|fields| simd_json::to_string(&fields).ok()) {
             Some(fields) => Self::new(input, text, "form", subject, prompt, Some(("fields", &fields))),
             None => Self::new(input, text, "input", subject, prompt, None)

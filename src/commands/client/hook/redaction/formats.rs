@@ -63,7 +63,8 @@ pub(super) fn mask_known_formats(parts: &mut MaskedParts<'_>) {
 }
 
 fn find_keys(parts: &mut MaskedParts<'_>, prefix: &str, others: &str, length_min: usize) {
-    let (text, mut end) = (parts.text(), 0);
+    let text = parts.text();
+    let mut end = 0;
     for (start, _) in text.match_indices(prefix) {
         // A short prefix also occurs within words, as `sk-` does in `task-`.
         let is_in_word = match text.as_bytes()[..start] {
@@ -85,7 +86,8 @@ fn find_keys(parts: &mut MaskedParts<'_>, prefix: &str, others: &str, length_min
 }
 
 fn find_jwts(parts: &mut MaskedParts<'_>) {
-    let (text, mut searched) = (parts.text(), 0);
+    let text = parts.text();
+    let mut searched = 0;
     for (start, _) in text.match_indices("eyJ") {
         if start < searched {
             continue;
@@ -130,7 +132,8 @@ fn find_url_credentials(parts: &mut MaskedParts<'_>, start: usize) {
     };
     // A password may contain `@`. The last one before the path ends it.
     let host_end = url[first_at..].find(['/', '?', '#', ',', '\'']).map_or(url.len(), |length| first_at + length);
-    let (user, password) = (&url[..colon], &url[colon + 1..url[..host_end].rfind('@').unwrap_or(first_at)]);
+    let user = &url[..colon];
+    let password = &url[colon + 1..url[..host_end].rfind('@').unwrap_or(first_at)];
     if first_at > authority.len() {
         // In `HOST:PORT/PATH@OTHER`, a mask would make `OTHER` look like the host.
         let is_port = authority[colon + 1..].bytes().all(|byte| byte.is_ascii_digit());

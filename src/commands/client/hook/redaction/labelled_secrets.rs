@@ -43,7 +43,8 @@ pub(super) fn mask_labelled_secrets(parts: &mut MaskedParts<'_>, source: SourceC
         previous: "",
         block_end: 0,
     };
-    let (mut at, mut masked_end) = (0, 0);
+    let mut at = 0;
+    let mut masked_end = 0;
     while let Some(byte) = text.as_bytes().get(at) {
         let length = if byte.is_ascii() { word_prefix_length(&text[at..], "_.-") } else { 0 };
         if length == 0 {
@@ -175,7 +176,8 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Handles `NAME=VALUE`, `NAME: VALUE` and their variants.
     fn mask_assignment(&mut self, word: LabelWord<'a>) -> Option<usize> {
-        let (text, parts) = (self.text, self.values.parts());
+        let text = self.text;
+        let parts = self.values.parts();
         let closed = self.skip_closing_delimiters(word.end);
         let at = self.skip_to_operator(closed);
         let operators = ["===", "==", "=>", ":=", "::", "?=", "+=", "=", ":"];
@@ -201,7 +203,8 @@ impl<'a> LabelSearch<'a, '_> {
         let after = at + operator.len();
         let mut start = self.skip_spaces(after);
         let line = parts.line_after(start);
-        let (is_spaced, is_quoted) = (start > after, line.starts_with(['"', '\'']));
+        let is_spaced = start > after;
+        let is_quoted = line.starts_with(['"', '\'']);
         let starts_line = parts.line_before(word.start).trim_start_matches([' ', '\t', '-', '+']).is_empty();
         // `NAME= PROGRAM` runs a program with an empty variable.
         let may_be_program = operator == "=" && at == closed && is_spaced;
@@ -327,9 +330,11 @@ impl<'a> LabelSearch<'a, '_> {
         let indentation = |line: &str| line.len() - line.trim_start_matches([' ', '\t', '+']).len();
         let outer = indentation(self.values.parts().line_before(word.start));
         // A label within the last block continues its scan. Starting again would take quadratic time.
-        let (mut at, mut end) = (line_end.max(self.block_end), None);
+        let mut at = line_end.max(self.block_end);
+        let mut end = None;
         for line in self.text[at..].split_inclusive('\n') {
-            let (start, value) = (at + indentation(line), line[indentation(line)..].trim_end());
+            let start = at + indentation(line);
+            let value = line[indentation(line)..].trim_end();
             if at > line_end && !value.is_empty() {
                 let is_setting = value.ends_with(':') || value.contains(": ") || value.contains(" = ");
                 let is_data = self.values.parts().shell_role_at(start) == ShellRole::Quoted;
@@ -473,7 +478,8 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Handles `<NAME>VALUE</NAME>`, `("NAME", "VALUE")`, `NAME("VALUE")`, and a `name` followed by its `value`.
     fn mask_name_value_pair(&mut self, word: LabelWord<'a>) -> Option<usize> {
-        let (text, closed) = (self.text, self.skip_closing_delimiters(word.end));
+        let text = self.text;
+        let closed = self.skip_closing_delimiters(word.end);
         let rest = &text[closed..];
         let next = rest.trim_start_matches([',', ' ', '\t', '\r', '\n', '+']);
         let field = next.trim_start_matches(['"', '\\']).strip_prefix("value");

@@ -91,7 +91,9 @@ impl<'a> MaskedParts<'a> {
     /// Returns the first `length` bytes of the text with the masks applied, and the text under each of those masks.
     pub(super) fn apply(&self, length: usize) -> (String, Vec<String>) {
         let length = self.text.floor_char_boundary(length);
-        let (mut masked, mut hidden, mut copied) = (String::with_capacity(length), Vec::new(), 0);
+        let mut masked = String::with_capacity(length);
+        let mut hidden = Vec::new();
+        let mut copied = 0;
         for (range, replacement) in self.merged_masks().into_iter().take_while(|(range, _)| range.start < length) {
             masked.extend([&self.text[copied..range.start], replacement]);
             copied = range.end;

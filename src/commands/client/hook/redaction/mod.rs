@@ -134,7 +134,8 @@ impl Redactor {
             return text.to_owned();
         }
         let is_in_name = |character: char| character.is_alphanumeric() || "_-".contains(character);
-        let (mut shortened, mut copied) = (String::new(), 0);
+        let mut shortened = String::new();
+        let mut copied = 0;
         for (start, home) in text.match_indices(&self.home) {
             let end = start + home.len();
             let after = &text[end..];

@@ -58,7 +58,8 @@ pub(in crate::commands::client::hook) fn is_secret_name(name: &str) -> bool {
         words.pop();
     }
     let Some((last, others)) = words.split_last() else { return false };
-    let (joined, before) = (words.concat(), others.last());
+    let joined = words.concat();
+    let before = others.last();
     let joined = joined.trim_end_matches(|character: char| character.is_ascii_digit());
     let is_variable = !name.contains(char::is_lowercase);
     ENDINGS.split_ascii_whitespace().any(|ending| joined.ends_with(ending))

@@ -84,7 +84,8 @@ fn mask_block(parts: &mut MaskedParts<'_>, begin: Option<Range<usize>>, body: Ra
 /// Returns the runs of base64 characters of each line that has any. An escaped line break also ends a line. Runs
 /// without a letter, such as line numbers, are left out.
 fn base64_runs(text: &str, Range { start: mut at, end }: Range<usize>) -> Vec<Vec<Range<usize>>> {
-    let (mut lines, mut runs) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut runs = Vec::new();
     let bytes = &text.as_bytes()[..end];
     while at < end {
         let start = at;

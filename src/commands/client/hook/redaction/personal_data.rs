@@ -38,10 +38,12 @@ pub(super) fn mask_personal_data(parts: &mut MaskedParts<'_>, shows_domains: boo
 }
 
 fn find_email_addresses(parts: &mut MaskedParts<'_>, shows_domains: bool) {
-    let (text, secrets) = (parts.text(), parts.merged_masks());
+    let text = parts.text();
+    let secrets = parts.merged_masks();
     for found in EMAIL.find_iter(text) {
         let at_sign = found.start() + found.as_str().find('@').unwrap_or(0);
-        let (before, after) = (parts.line_before(found.start()), &text[found.end()..]);
+        let before = parts.line_before(found.start());
+        let after = &text[found.end()..];
         let command = before.rsplit([';', '|', '&']).next().unwrap_or(before);
         let is_argument =
             command.split([' ', '/', '"', '\'', '`', '(']).any(|word| is_in_word_list(word, TARGET_PROGRAMS));

@@ -101,7 +101,8 @@ impl<'a> ShellSyntax<'a> {
         if depth > DEPTH_MAX {
             return end;
         }
-        let (mut command, mut documents) = (SimpleCommand::default(), Vec::new());
+        let mut command = SimpleCommand::default();
+        let mut documents = Vec::new();
         while at < end {
             at = match self.bytes(at..end) {
                 [byte, ..] if Some(*byte) == closer => return self.assign_role(at, 1, ShellRole::Separator),
@@ -160,7 +161,9 @@ impl<'a> ShellSyntax<'a> {
         closer: Option<u8>,
         depth: usize,
     ) -> usize {
-        let (start, rest, previous) = (range.start, self.bytes(range.clone()), command.previous_word);
+        let start = range.start;
+        let rest = self.bytes(range.clone());
+        let previous = command.previous_word;
         let name_length = rest.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count();
         let is_assignment = name_length > 0 && matches!(rest[name_length..], [b'=', ..] | [b'+', b'=', ..]);
         let is_wrapper_flag = command.has_wrapper && rest.starts_with(b"-");
@@ -181,7 +184,8 @@ impl<'a> ShellSyntax<'a> {
         }
         command.has_shell |= is_in_word_list(name, SHELLS);
         command.has_evaluator |= is_in_word_list(name, EVALUATORS);
-        (command.is_redirecting, command.previous_word) = (false, word);
+        command.is_redirecting = false;
+        command.previous_word = word;
         end
     }
 

@@ -86,7 +86,8 @@ impl SourceLanguage {
     /// Clears `is_code` within strings and comments. If a string does not end, the text may instead have started within
     /// one, so nothing that the string could span counts as code.
     fn unmark_literals(self, bytes: &[u8], is_code: &mut [bool]) {
-        let (mut at, mut line) = (0, 0..0);
+        let mut at = 0;
+        let mut line = 0..0;
         while at < bytes.len() {
             let Some(literal) = self.literal_at(bytes, at) else {
                 at += 1;
@@ -163,7 +164,8 @@ impl SourceCode {
         if may_be_setting && !is_statement && (is_chosen || !is_plain_name) {
             return None;
         }
-        let (mut literals, mut start) = (Vec::new(), value.start);
+        let mut literals = Vec::new();
+        let mut start = value.start;
         for run in is_code.chunk_by(PartialEq::eq) {
             let range = start..start + run.len();
             start = range.end;
@@ -180,12 +182,15 @@ impl SourceCode {
 /// Returns the hunks and here-documents that belong to source files.
 fn source_sections(parts: &MaskedParts<'_>) -> Vec<(Range<usize>, SourceLanguage)> {
     let mut sections: Vec<(Range<usize>, SourceLanguage)> = Vec::new();
-    let (mut language, mut is_diff, mut end) = (None, false, 0);
+    let mut language = None;
+    let mut is_diff = false;
+    let mut end = 0;
     for line in parts.text().split_inclusive('\n') {
         let start = end;
         end += line.len();
         if parts.shell_role_at(start) != ShellRole::Quoted {
-            (language, is_diff) = (redirect_target_file(line).and_then(SourceLanguage::from_path), false);
+            language = redirect_target_file(line).and_then(SourceLanguage::from_path);
+            is_diff = false;
         } else if let Some(path) = FILE_HEADERS.iter().find_map(|header| line.strip_prefix(header)) {
             language = path.trim_end().split('\t').next().and_then(SourceLanguage::from_path);
             is_diff = true;

@@ -355,7 +355,9 @@ fn a_mask_that_may_hide_a_program_or_target_is_flagged() {
 
 #[test]
 fn a_pem_block_is_masked_however_it_is_written() {
-    let (block, escaped, [first, second, last]) = (pem_block("\n"), pem_block("\\n"), KEY_LINES);
+    let block = pem_block("\n");
+    let escaped = pem_block("\\n");
+    let [first, second, last] = KEY_LINES;
     let commands = [
         format!("PRIVATE_KEY=\"«{block}»\" ./deploy.sh"),
         format!("echo '«{escaped}»' > key.pem"),

@@ -93,7 +93,8 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
 
     /// Returns the literal pieces of the rest of a shell word.
     fn shell_value_ranges(&mut self, start: usize, extent: ValueExtent) -> Vec<Range<usize>> {
-        let (mut pieces, mut at) = (Vec::<Range<usize>>::new(), start);
+        let mut pieces = Vec::<Range<usize>>::new();
+        let mut at = start;
         let mut is_new_piece = true;
         loop {
             match self.parts.shell_role_at(at) {

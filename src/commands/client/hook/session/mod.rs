@@ -211,7 +211,8 @@ impl LockedSession<'_> {
     /// so consumers can see if events are missing.
     pub(super) fn save(&mut self) -> io::Result<SavedEvents> {
         self.write_state()?;
-        let (events, backlog) = (mem::take(&mut self.events), &self.files.backlog);
+        let events = mem::take(&mut self.events);
+        let backlog = &self.files.backlog;
         let stored = if events.is_empty() { Ok(()) } else { backlog.append(&events) };
         if let Err(error) = &stored {
             print_notice(&format!("hook: cannot keep events in {}: {error}", backlog.display_path()));
@@ -251,7 +252,8 @@ impl LockedSession<'_> {
 
     /// Adds the event that reports a loss, and returns its JSON.
     pub(super) fn report_loss(&mut self, loss: &BacklogLoss, filter: ContentFilter<'_>) -> String {
-        let (mut data, mut error) = (ObjectWriter::default(), ObjectWriter::default());
+        let mut data = ObjectWriter::default();
+        let mut error = ObjectWriter::default();
         error.string("type", loss.kind);
         error.optional("message", filter.filter_text(&loss.message).as_deref());
         data.raw("error", &error.finish());

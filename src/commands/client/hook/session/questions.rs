@@ -147,7 +147,8 @@ impl LockedSession<'_> {
 
     /// Adds a question for the listener to publish, and returns its id.
     pub(crate) fn queue_question(&mut self, input: &HookInput<'_>, question: &AgentQuestion, wait: Duration) -> String {
-        let (id, now) = (Uuid::now_v7().to_string(), now_ms());
+        let id = Uuid::now_v7().to_string();
+        let now = now_ms();
         let has_question = |call: &str| {
             self.questions().iter().any(|open| open.awaits_answer() && open.event.cause.as_deref() == Some(call))
         };
@@ -300,7 +301,8 @@ impl LockedSession<'_> {
         let Some(DraftEvent { run, cause, .. }) = self.question(id).map(|open| open.event.clone()) else { return };
         let Some(index) = self.state.calls.iter().position(|call| Some(&call.event) == cause.as_ref()) else { return };
         let call = self.state.calls.remove(index);
-        let (mut data, mut tool) = (ObjectWriter::default(), ObjectWriter::default());
+        let mut data = ObjectWriter::default();
+        let mut tool = ObjectWriter::default();
         tool.string("name", &call.tool);
         tool.optional("call_id", Some(call.id.as_str()).filter(|id| !id.is_empty()));
         data.raw("tool", &tool.finish());
@@ -320,11 +322,13 @@ impl LockedSession<'_> {
         for id in abandoned.collect::<Vec<_>>() {
             self.close_question(&id, &QuestionEnd::Unreachable("the relay was too slow"));
         }
-        let (topic, subagent) = (input.question_topic(), input.subagent_id());
+        let topic = input.question_topic();
+        let subagent = input.subagent_id();
         let call =
             input.identifier_member("tool_use_id").and_then(|id| self.state.calls.iter().find(|call| call.id == id));
         let is_settled = |open: &&OpenQuestion| {
-            let (is_own, is_in_terminal) = (open.subagent == subagent, open.stage == QuestionStage::InTerminal);
+            let is_own = open.subagent == subagent;
+            let is_in_terminal = open.stage == QuestionStage::InTerminal;
             match input.name.as_str() {
                 "SessionEnd" => true,
                 "Stop" | "StopFailure" | "Interrupt" | "SubagentStop" => is_own,

@@ -38,7 +38,8 @@ impl LockedSession<'_> {
     }
 
     pub(crate) fn set_processes(&mut self, processes: SessionProcesses) {
-        let (name, backlog) = (self.files.session.clone(), self.files.backlog.display_path());
+        let name = self.files.session.clone();
+        let backlog = self.files.backlog.display_path();
         self.state.monitored = Some(MonitoredSession { name, backlog, processes });
     }
 
@@ -106,7 +107,8 @@ impl LockedSession<'_> {
     }
 
     fn end_run(&mut self, run: OpenRun, kind: &str, data: String, capture: &str) {
-        let (kind, capture) = (kind.to_owned(), capture.to_owned());
+        let kind = kind.to_owned();
+        let capture = capture.to_owned();
         self.emit(&DraftEvent { kind, capture, run: Some(run.id), subject: None, cause: Some(run.event), data });
     }
 }

@@ -15,7 +15,8 @@ pub(super) struct CommentedJson {
 impl CommentedJson {
     /// Finds the comments up to the first invalid token, which the reader of [`Self::without_comments`] reports.
     pub(super) fn new(text: String) -> Self {
-        let (mut plain, mut comments) = (String::new(), Vec::new());
+        let mut plain = String::new();
+        let mut comments = Vec::new();
         let mut scanner = Scanner::new(&text, &ScannerOptions::default());
         while let Ok(Some(token)) = scanner.scan() {
             if matches!(token, Token::CommentLine(_) | Token::CommentBlock(_)) {

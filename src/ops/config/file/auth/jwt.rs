@@ -207,7 +207,8 @@ impl AuthReader<'_> {
 
     /// Returns text in which no claim is inserted. `{NAME}` is an error, and `{{NAME}}` stands for that literal text.
     fn read_literal_text(&self, node: &TomlNode<'_>, key: &str, text: &str) -> Result<String, ConfigError> {
-        let (mut literal, mut rest) = (String::new(), text);
+        let mut literal = String::new();
+        let mut rest = text;
         for found in placeholders(text) {
             let escaped = rest
                 .split_once(found)

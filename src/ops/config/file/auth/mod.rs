@@ -44,7 +44,8 @@ pub(super) fn read(settings: &Settings<'_>, path: &str, text: &str) -> Result<Op
 impl AuthReader<'_> {
     fn read_token(&self, node: &TomlNode<'_>) -> Result<NamedToken, ConfigError> {
         let mut inline = self.read_table(node, "[[auth.token]]", TOKEN_KEYS)?.clone();
-        let (name, token) = (self.read_string(node, "name")?, self.read_file(node, "file")?);
+        let name = self.read_string(node, "name")?;
+        let token = self.read_file(node, "file")?;
         if Token::parse(token.as_bytes()).is_none() {
             return Err(self.error_at(node, &format!("the token file is invalid; expected {}", Token::ACCEPTED)));
         }
