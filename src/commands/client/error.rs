@@ -4,6 +4,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use crate::ops::relay_url::RelayUrl;
+use crate::ops::tls::advice::explain_certificate_error;
 use crate::wire::json::value_at;
 
 /// Why a request failed.
@@ -78,15 +79,8 @@ impl fmt::Display for RelayRejection {
 impl LinkError {
     /// Describes a failure to connect to `url` or to read its response.
     pub(super) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
-        if reason.to_string().contains("CaUsedAsEndEntity") {
-            let advice = crate::ops::tls::CA_AS_SERVER_ADVICE;
-            return Self::Failed(format!("cannot verify the TLS certificate of {url}: {advice}"));
-        }
-        if reason.to_string().contains("invalid peer certificate") {
-            return Self::Failed(format!(
-                "cannot verify the TLS certificate of {url}: {reason}; check the host name, or pass the CA file \
-                 with --tls-ca"
-            ));
+        if let Some(message) = explain_certificate_error(&url.to_string(), &reason.to_string()) {
+            return Self::Failed(message);
         }
         Self::Failed(format!("{url} does not answer: {reason}; check the URL and that the relay is running"))
     }

@@ -1,5 +1,7 @@
 //! Parses and checks certificates and keys. Errors never quote a file, because it may hold a private key.
 
+#[cfg(any(feature = "client", feature = "cluster"))]
+pub(crate) mod advice;
 mod formats;
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -11,14 +13,9 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use x509_cert::der::Decode;
 use x509_cert::{Certificate, Version};
 
+#[cfg(feature = "cluster")]
+pub(crate) use advice::CA_AS_SERVER_ADVICE;
 pub(crate) use formats::{parse_certificates, parse_key};
-
-/// Explains the verification error `CaUsedAsEndEntity`.
-#[cfg(any(feature = "client", feature = "cluster"))]
-pub(crate) const CA_AS_SERVER_ADVICE: &str = "the server's certificate is marked as a CA, which is what `openssl req \
-    -x509` does by default; create it again with your host name in place of localhost: `openssl req -x509 -key key.pem \
-    -out cert.pem -days 365 -subj /CN=localhost -addext subjectAltName=DNS:localhost,IP:127.0.0.1 -addext \
-    basicConstraints=CA:FALSE`";
 
 #[derive(Debug, Clone)]
 pub(crate) struct TlsSettings {

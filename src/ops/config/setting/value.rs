@@ -1,9 +1,11 @@
 //! Parses switches, numbers, sizes and durations as people type them. Letter case never matters.
+//!
+//! `aep-load` compiles this file too, so it must not import from this crate.
 
 use std::time::Duration;
 
 /// Parses `on`, `true`, `yes` or `1`, and their opposites.
-pub(in crate::ops::config) fn parse_switch(text: &str) -> Option<bool> {
+pub(crate) fn parse_switch(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "on" | "true" | "yes" | "1" => Some(true),
         "off" | "false" | "no" | "0" => Some(false),
@@ -12,13 +14,13 @@ pub(in crate::ops::config) fn parse_switch(text: &str) -> Option<bool> {
 }
 
 /// Parses decimal digits and nothing else.
-pub(in crate::ops::config) fn parse_integer(text: &str) -> Option<usize> {
+pub(crate) fn parse_integer(text: &str) -> Option<usize> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.parse().ok()).flatten()
 }
 
 /// Parses a size. `kB`, `MB` and so on are decimal. `KiB`, `Ki` and a lone `K` are binary, as in GNU tools.
-pub(in crate::ops::config) fn parse_bytes(text: &str) -> Option<usize> {
+pub(crate) fn parse_bytes(text: &str) -> Option<usize> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let number = number.trim_end();
     let unit = unit.to_ascii_lowercase();
@@ -38,7 +40,7 @@ pub(in crate::ops::config) fn parse_bytes(text: &str) -> Option<usize> {
 }
 
 /// Parses a number of seconds, or a duration with units such as `250ms`, `10s` or `1h 30m`.
-pub(in crate::ops::config) fn parse_duration(text: &str) -> Option<Duration> {
+pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     let seconds = parse_decimal(text).map(|(seconds, nanoseconds)| Duration::new(seconds, nanoseconds));
     // Convert to lower case, because `humantime` would read `5M` as five months.
     seconds.or_else(|| humantime::parse_duration(&text.to_ascii_lowercase()).ok())
