@@ -7,7 +7,9 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "in a test a panic is the report"))]
 
 mod curves;
+#[path = "../palette.rs"]
 mod palette;
+#[path = "../plot.rs"]
 mod plot;
 
 use std::io::Write as _;

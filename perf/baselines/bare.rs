@@ -8,8 +8,8 @@
 //!
 //! A slow consumer's backlog grows without limit, so run `aep-load` with `--window`.
 
-#[cfg_attr(target_os = "linux", path = "../src/engine/socket/ring.rs")]
-#[cfg_attr(not(target_os = "linux"), path = "../src/engine/socket/no_ring.rs")]
+#[cfg_attr(target_os = "linux", path = "../../src/engine/socket/ring.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "../../src/engine/socket/no_ring.rs")]
 #[cfg_attr(test, allow(clippy::unwrap_used, reason = "its unit test reports by panicking"))]
 mod ring;
 mod socket;
