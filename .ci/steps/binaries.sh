@@ -8,7 +8,7 @@ build_release() {
     cargo build --release --locked --quiet --bin aep-relay
 }
 
-# Whether admission or delivery has come to cost more instructions than perf/results/instructions.json allows.
+# Fails if admission or delivery takes more instructions than perf/results/instructions.json allows.
 instruction_counts() {
     steps build_release
     timeout 1200 perf/instructions
@@ -34,18 +34,19 @@ deployment_files() {
     proxies "$files" "$files/checks"
 }
 
-# proxies GENERATED CHECKS: whether nginx and HAProxy take the configurations as they are, but for certificates and logs.
+# proxies GENERATED CHECKS: checks the generated configurations with nginx and HAProxy. Only the paths of certificates
+# and logs are changed.
 proxies() {
     local generated=$1 checks=$2
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=relay.example \
         -keyout "$checks/relay.example.key" -out "$checks/relay.example.pem" 2>/dev/null
-    sed -i -E "s#/(etc/ssl/certs|etc/ssl/private|var/log/nginx)/#$checks/#" "$deploy/nginx.conf"
-    echo "pid $checks/nginx.pid; events {} http { include $deploy/nginx.conf; }" >"$checks/nginx.conf"
+    sed -i -E "s#/(etc/ssl/certs|etc/ssl/private|var/log/nginx)/#$checks/#" "$generated/nginx.conf"
+    echo "pid $checks/nginx.pid; events {} http { include $generated/nginx.conf; }" >"$checks/nginx.conf"
     nginx -t -q -c "$checks/nginx.conf"
     cat "$checks"/relay.example.{pem,key} >"$checks/both.pem"
-    sed -i "s#/etc/haproxy/relay.example.pem#$checks/both.pem#" "$deploy/haproxy.cfg"
+    sed -i "s#/etc/haproxy/relay.example.pem#$checks/both.pem#" "$generated/haproxy.cfg"
     printf 'global\n    log stderr format raw local0\n' >"$checks/global.cfg"
-    haproxy -c -q -f "$checks/global.cfg" -f "$deploy/haproxy.cfg"
+    haproxy -c -q -f "$checks/global.cfg" -f "$generated/haproxy.cfg"
 }
 
 # Builds the musl binaries without optimisation, because only their behaviour is tested. As in a release, they have no
@@ -58,23 +59,12 @@ build_static() {
         --config 'profile.dev.package.aep-relay.strip="symbols"'
 }
 
-# Runs the wire protocol suites against the musl binary, then runs the binary in the container image.
+# Runs the wire protocol suites against the musl binary.
 static_binary() {
     steps build_static build_tests conda_programs
-    local relay=target/$musl/debug/aep-relay image=target/ci/image container
+    local relay=target/$musl/debug/aep-relay
     AEP_TEST_RELAY=$PWD/$relay run_suite relay http:: sse:: websocket:: cores:: sockets::
     AEP_TEST_RELAY=$PWD/$relay run_suite backpressure bursts::
-
-    # The last stage of the Containerfile, which needs no other image.
-    export STORAGE_DRIVER=vfs BUILDAH_ISOLATION=chroot
-    rm -rf "$image"
-    mkdir -p "$image/image/data"
-    cp "$relay" "$image/image/"
-    sed -n '/^FROM scratch/,$p' src/deploy/Containerfile | sed 's#--from=build \(.*\) /image#\1 image#' >"$image/Containerfile"
-    buildah build --quiet --tag aep-relay "$image"
-    container=$(buildah from aep-relay)
-    buildah run "$container" -- /aep-relay --version
-    buildah rm "$container" >/dev/null
 }
 
 # Packs and checks a release of the unoptimised static binary.

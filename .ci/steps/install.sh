@@ -44,7 +44,7 @@ packages() {
     has chromium || missing+=(chromium)
     has chromedriver || missing+=(chromium-driver)
     has valgrind || missing+=(valgrind)
-    # For promtool; the server that comes with it is not started.
+    # This package provides promtool. Its Prometheus server is not started.
     has promtool || missing+=(prometheus)
     has ip || missing+=(iproute2)
     has git || missing+=(git)
@@ -163,7 +163,7 @@ codex() {
     export AEP_CODEX
 }
 
-# Installs Qwen Code and Gemini CLI, with the newer Node.js that they need. They run only as Codex does.
+# Installs Qwen Code and Gemini CLI, with the newer Node.js that they need. Their tests also use a network namespace.
 agents() {
     local prefix=$PWD/target/ci/agents
     conda_install agents "$node_22"

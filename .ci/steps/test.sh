@@ -19,7 +19,7 @@ postgres() {
     as_postgres postgres --version
 }
 
-# as_postgres PROGRAM ARGUMENT…: a program of the server, as its user and in its folder.
+# as_postgres PROGRAM ARGUMENT…: runs a PostgreSQL program as the server's user, in the server's directory.
 as_postgres() {
     local program=$1
     shift
@@ -65,7 +65,7 @@ build_tests() {
     with_test_build 2700 cargo test --locked --no-run --quiet
 }
 
-# The README's test command.
+# Runs the README's test command.
 tests() {
     steps build_tests
     with_test_build 1200 cargo test

@@ -65,7 +65,10 @@ jobs:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    container: rust:1.95-bookworm
+    container:
+      image: rust:1.95-bookworm
+      # buildah creates namespaces and mounts file systems.
+      options: --privileged
     steps:
       - uses: actions/checkout@v6
         with:
@@ -79,7 +82,8 @@ jobs:
         run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
-          apt-get install --yes --no-install-recommends jq lintian man-db musl-tools python3-venv qemu-user-static systemd
+          apt-get install --yes --no-install-recommends \
+            buildah jq lintian man-db musl-tools python3-venv qemu-user-static systemd
       - run: .ci/release
       - run: .ci/check-release
       - uses: actions/upload-artifact@v7
