@@ -10,7 +10,7 @@ format() {
 lint_scripts() {
     steps python node_packages node_clients
     "$AEP_PYTHON" -m ruff check --no-cache
-    "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/*.py docs/examples/*.py
+    "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/compare perf/*/*.py docs/examples/*.py
     local modules=$PWD/target/ci/axe/node_modules
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs src/gateway/page perf/peers
     "$modules/.bin/tsc" -p src/gateway/page

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure how the cost of a tracked task grows with the backlog (Linux only).
 
 For each size, a fresh relay on one core collects that many tasks for an absent
@@ -17,9 +16,7 @@ The exit status is 1 if a target is missed.
 
 import argparse
 import json
-import os
 import statistics
-import subprocess
 import sys
 import tempfile
 import uuid
@@ -27,6 +24,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
+
+from harness.servers import Server, relay_server
 
 BATCH = 500
 CPU_GROWTH_MAX = 1.5
@@ -69,24 +68,20 @@ def post(address: str, session: str, events: Iterable[str]) -> None:
         sys.exit(f"the relay refused a batch: {outcome}")
 
 
-def cpu_us(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) * 1e6 / os.sysconf("SC_CLK_TCK")
+def memory(relay: Server) -> int:
+    return int(relay.memory_mib("RssAnon") * (1 << 20))
 
 
-def memory(pid: int) -> int:
-    status = Path(f"/proc/{pid}/status").read_text()
-    return int(status.partition("RssAnon:")[2].split()[0]) * 1024
-
-
-def measure(address: str, pid: int, tasks: int) -> Result:
+def measure(relay: Server, tasks: int) -> Result:
+    address = relay.url.removeprefix("http://")
     tracked = {"types": "task.*", "delivery_mode": "at_least_once"}
     post(address, "worker", [event("subscription.requested", tracked)])
-    started = cpu_us(pid)
+    started = 1e6 * relay.cpu_seconds()
     for start in range(0, tasks, BATCH):
         batch = range(start, min(start + BATCH, tasks))
         post(address, "boss", (event("task.submitted", {"do": str(n)}) for n in batch))
-    filled, waiting = cpu_us(pid), memory(pid)
+    filled = 1e6 * relay.cpu_seconds()
+    waiting = memory(relay)
 
     worker = HTTPConnection(address, timeout=60)
     worker.request("GET", "/aep/events?session_id=worker")
@@ -98,11 +93,11 @@ def measure(address: str, pid: int, tasks: int) -> Result:
             sys.exit(f"the stream stopped after {len(ids)} of {tasks} tasks")
         if line == b"event: task.submitted\n":
             ids.append(json.loads(stream.readline().removeprefix(b"data: "))["id"])
-    in_flight = memory(pid)
+    in_flight = memory(relay)
     for start in range(0, tasks, BATCH):
         acks = ({"acknowledged_event_id": one} for one in ids[start : start + BATCH])
         post(address, "worker", (event("event.acknowledged", ack) for ack in acks))
-    drained = cpu_us(pid)
+    drained = 1e6 * relay.cpu_seconds()
 
     worker.close()
     worker.request("GET", "/aep/api/stats")
@@ -116,9 +111,7 @@ def measure(address: str, pid: int, tasks: int) -> Result:
 def run(binary: Path, tasks: int, dedup_bytes: int | None = None) -> Result:
     with tempfile.TemporaryDirectory(prefix="aep-backlog-") as directory:
         settings = {
-            "AEP_PORT": "0",
             "AEP_CORES": "1",
-            "AEP_LOG": "error",
             "AEP_SESSIONS": "on",
             "AEP_DATA_DIR": directory,
             "AEP_SESSION_MAX_PENDING": str(tasks),
@@ -126,14 +119,8 @@ def run(binary: Path, tasks: int, dedup_bytes: int | None = None) -> Result:
         }
         if dedup_bytes is not None:
             settings["AEP_SESSION_DEDUP_BYTES"] = str(dedup_bytes)
-        with subprocess.Popen([binary.resolve()], env=settings, stdout=subprocess.PIPE) as relay:
-            try:
-                startup = relay.stdout.readline().decode() if relay.stdout else ""
-                if "http://" not in startup:
-                    sys.exit("the relay did not start")
-                return measure(startup.split("http://")[1].split()[0], relay.pid, tasks)
-            finally:
-                relay.kill()
+        with relay_server(binary.resolve(), env=settings) as relay:
+            return measure(relay, tasks)
 
 
 def compare(binary: Path, baseline: Path, tasks: int, rounds: int) -> bool:
@@ -171,7 +158,3 @@ def main() -> None:
     print(f"growth of CPU per task: {growth:.2f} x (limit {CPU_GROWTH_MAX})")
     print(f"bytes per pending delivery: {waiting:.0f} waiting, {in_flight:.0f} in flight (limit {PENDING_BYTES_MAX})")
     sys.exit(growth > CPU_GROWTH_MAX or max(waiting, in_flight) > PENDING_BYTES_MAX)
-
-
-if __name__ == "__main__":
-    main()

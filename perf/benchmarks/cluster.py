@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compare a cluster with a lone relay and with bare JetStream, and calculate a sizing table.
 
 Needs nats-server and `cargo build --release --features load`. Each pair is measured back to back on fresh
@@ -11,26 +10,18 @@ import argparse
 import json
 import math
 import os
-import resource
-import shutil
 import signal
-import socket
-import statistics
 import subprocess
 import sys
-import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from failover import summary
+from harness.figures import Figures, medians, summary
+from harness.servers import ENVIRONMENT, Server, nats_server, nats_servers, relay_server, running
 
-Figures = dict[str, float]
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("AEP_")}
 EVENT_BYTES = 300
 BATCH = 50
 PUBLISHERS = 32
@@ -41,87 +32,14 @@ SPLIT_GROUPS = (1, 2, 4)
 
 
 @dataclass
-class Server:
-    url: str
-    pid: int
-
-    def memory_mib(self, field: str) -> float:
-        status = Path(f"/proc/{self.pid}/status").read_text()
-        return int(status.split(f"{field}:")[1].split()[0]) / 1024
-
-    def cpu_seconds(self) -> float:
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def prepare_process() -> None:
-    """Raise the limit on open files, and make SIGTERM unwind the stack so that the servers are stopped."""
-    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-
-
-def medians(rounds: int, measure: Callable[[], Figures]) -> Figures:
-    samples: dict[str, list[float]] = defaultdict(list)
-    for _ in range(rounds):
-        figures = measure()
-        print(json.dumps(figures), file=sys.stderr)
-        for name, value in figures.items():
-            samples[name].append(value)
-    return {name: statistics.median(values) for name, values in samples.items()}
-
-
-@contextmanager
-def running(*command: object) -> Iterator["subprocess.Popen[str]"]:
-    with subprocess.Popen([str(word) for word in command], stdout=subprocess.PIPE, text=True, env=ENVIRONMENT) as child:
-        try:
-            yield child
-        finally:
-            child.kill()
-
-
-@contextmanager
-def nats_server(*cluster: str) -> Iterator[Server]:
-    program = shutil.which("nats-server") or "/usr/sbin/nats-server"
-    with tempfile.TemporaryDirectory() as directory:
-        options = ["-js", "-a", "127.0.0.1", "-p", "-1", "-sd", directory, "-l", f"{directory}/log"]
-        with running(program, *options, *cluster, "--ports_file_dir", directory) as child:
-            deadline = time.monotonic() + 10
-            while not (ports := "".join(path.read_text() for path in Path(directory).glob("*.ports"))):
-                if time.monotonic() > deadline:
-                    sys.exit("nats-server did not start")
-                time.sleep(0.02)
-            yield Server(json.loads(ports)["nats"][0], child.pid)
-
-
-@contextmanager
-def nats_servers(count: int) -> Iterator[Server]:
-    """Run `count` NATS servers as a cluster, and yield the first."""
-    with ExitStack() as stack:
-        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-    routes = [f"nats://127.0.0.1:{port}" for port in ports]
-    with ExitStack() as stack:
-        servers = []
-        for index, route in enumerate(routes):
-            cluster = [f"--name=n{index}", "--cluster_name=bench", f"--cluster={route}", f"--routes={','.join(routes)}"]
-            servers.append(stack.enter_context(nats_server(*cluster) if count > 1 else nats_server()))
-        yield servers[0]
-
-
-@dataclass
 class Bench:
     binaries: Path
     seconds: float
     consumers: int
 
-    @contextmanager
-    def relay(self, nats: Server | None, *options: str) -> Iterator[Server]:
+    def relay(self, nats: Server | None, *options: str) -> AbstractContextManager[Server]:
         cluster = ["--cluster-url", nats.url, "--cluster-bytes", "2GiB"] if nats else []
-        with running(self.binaries / "aep-relay", "--port=0", "--cores=1", "--log=error", *cluster, *options) as child:
-            words = child.stdout.readline().split() if child.stdout else []
-            if not words:
-                sys.exit("the relay did not start")
-            yield Server(words[2], child.pid)
+        return relay_server(self.binaries / "aep-relay", "--cores=1", *cluster, *options)
 
     def measure(self, program: str, *arguments: object) -> Figures:
         command = [str(word) for word in (self.binaries / program, *arguments, f"--duration={self.seconds}s")]
@@ -288,7 +206,6 @@ def main() -> None:
     parser.add_argument("--split", action="store_true", help="compare one cluster with one for each group of teams")
     parser.add_argument("--rate", type=int, help="with --split, the events per second in total (default: unlimited)")
     arguments = parser.parse_args()
-    prepare_process()
     bench = Bench(arguments.binaries.resolve(), arguments.seconds, arguments.consumers)
     if arguments.split:
         print_split(bench, arguments.rounds, arguments.rate)
@@ -296,7 +213,3 @@ def main() -> None:
     figures = medians(arguments.rounds, lambda: measure_round(bench))
     print_targets(figures, bench.consumers, bench.stall())
     print_sizing(figures)
-
-
-if __name__ == "__main__":
-    main()

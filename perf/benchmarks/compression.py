@@ -4,20 +4,21 @@ Each row runs aep-load against a new one-core relay with and without the feature
 the medians. The script exits with status 1 if a target is missed. Linux only. One round of all rows takes about three
 minutes and needs 20,000 file descriptors.
 
-    python3 perf/compression.py target/release/aep-relay target/release/aep-load TRACE.jsonl [--only ROW...]
+    perf/compare compression target/release/aep-relay target/release/aep-load TRACE.jsonl [--only ROW...]
 """
 
 import argparse
 import json
 import os
-import resource
 import statistics
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
+
+from harness.figures import Figures
+from harness.servers import certificate, relay_server
 
 TIMEOUT = 180
 BYTES = "wire_per_delivery_bytes"
@@ -26,8 +27,6 @@ P99 = "latency_p99_us"
 COMPRESSION = {"AEP_COMPRESSION": "on"}
 # The default number of compressors and the fixed memory of one core, as in the relay's memory budget.
 COMPRESSOR_BUDGET = 32 * (704 << 10) + (2 << 20)
-
-Figures = dict[str, float]
 
 
 @dataclass
@@ -93,24 +92,18 @@ def pinned(index: int) -> Callable[[], None]:
 
 
 def measure(options: argparse.Namespace, run: Run) -> Figures:
-    settings = {"AEP_PORT": "0", "AEP_CORES": "1", "AEP_LOG": "error"} | run.settings
-    with subprocess.Popen([options.relay], env=settings, stdout=subprocess.PIPE, text=True, preexec_fn=pinned(0)) as relay:
-        try:
-            assert relay.stdout
-            url = relay.stdout.readline().split()[2]
-            arguments = [argument.format(trace=options.trace) for argument in run.arguments.split()]
-            command = [options.load, *arguments, "--target", url, "--pid", str(relay.pid), "--json"]
-            trust = {"AEP_TLS_CA": settings["AEP_TLS_CERT"]} if "AEP_TLS_CERT" in settings else {}
-            done = subprocess.run(command, env=trust, capture_output=True, timeout=TIMEOUT, preexec_fn=pinned(1))
-            if done.returncode:
-                sys.exit(f"{' '.join(command)} failed:\n{done.stdout.decode()}{done.stderr.decode()}")
-            figures: Figures = json.loads(done.stdout)["figures"]
-            if "--compress" in arguments and not figures["compressed_connections"]:
-                sys.exit("the relay declined compression")
-            status = dict(line.split(":", 1) for line in Path(f"/proc/{relay.pid}/status").read_text().splitlines())
-            return figures | {"peak_memory_bytes": int(status["VmHWM"].split()[0]) << 10}
-        finally:
-            relay.kill()
+    settings = {"AEP_CORES": "1"} | run.settings
+    with relay_server(options.relay, env=settings, preexec_fn=pinned(0)) as relay:
+        arguments = [argument.format(trace=options.trace) for argument in run.arguments.split()]
+        command = [options.load, *arguments, "--target", relay.url, "--pid", str(relay.pid), "--json"]
+        trust = {"AEP_TLS_CA": settings["AEP_TLS_CERT"]} if "AEP_TLS_CERT" in settings else {}
+        done = subprocess.run(command, env=trust, capture_output=True, timeout=TIMEOUT, preexec_fn=pinned(1))
+        if done.returncode:
+            sys.exit(f"{' '.join(command)} failed:\n{done.stdout.decode()}{done.stderr.decode()}")
+        figures: Figures = json.loads(done.stdout)["figures"]
+        if "--compress" in arguments and not figures["compressed_connections"]:
+            sys.exit("the relay declined compression")
+        return figures | {"peak_memory_bytes": relay.memory_mib("VmHWM") * (1 << 20)}
 
 
 def compare(options: argparse.Namespace, row: Row) -> bool:
@@ -128,16 +121,6 @@ def compare(options: argparse.Namespace, row: Row) -> bool:
     return is_met
 
 
-def certificate(directory: str) -> dict[str, str]:
-    """Creates a self-signed certificate for the loopback address, and returns the settings that use it."""
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 1 -subj /CN=localhost "
-        "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE -keyout key.pem -out cert.pem"
-    )
-    subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
-    return {"AEP_TLS_CERT": f"{directory}/cert.pem", "AEP_TLS_KEY": f"{directory}/key.pem"}
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("relay", help="the aep-relay binary")
@@ -147,15 +130,9 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=1, help="runs of each side")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the numbers of consumers")
     options = parser.parse_args()
-    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     with tempfile.TemporaryDirectory() as directory:
         chosen = [row for row in rows(options, certificate(directory)) if any(part in row.name for part in options.only)]
         if not chosen:
             parser.error("--only matches no row")
         results = [compare(options, row) for row in chosen]
     return 0 if all(results) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

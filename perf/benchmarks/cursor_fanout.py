@@ -4,31 +4,26 @@ For SSE and WebSocket, and for single events and batches, the script alternates 
 baseline relay without cursors and a relay with `--cursor`. It exits with status 1 if a ratio exceeds the target.
 Linux only.
 
-    python3 perf/cursor_fanout.py target/release/aep-load target/release/aep-relay [BASELINE_RELAY]
+    perf/compare cursor-fanout target/release/aep-load target/release/aep-relay [BASELINE_RELAY]
 """
 
 import argparse
 import json
-import resource
 import statistics
 import subprocess
 import sys
 from pathlib import Path
+
+from harness.servers import relay_server
 
 TARGET = 1.05
 
 
 def measure(load: Path, relay: Path, options: list[str]) -> float:
     """Runs one load against a new relay. Returns the relay's CPU microseconds per delivery."""
-    command = [str(relay.resolve()), "--port=0", "--cores=1", "--log=error"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={}) as process:
-        try:
-            assert process.stdout
-            url = process.stdout.readline().split()[2]
-            command = [str(load.resolve()), "fanout", "--target", url, "--pid", str(process.pid), "--json", *options]
-            report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=120).stdout)
-        finally:
-            process.kill()
+    with relay_server(relay.resolve(), "--cores=1", env={}) as server:
+        command = [str(load.resolve()), "fanout", "--target", server.url, "--pid", str(server.pid), "--json", *options]
+        report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=120).stdout)
     if not report["sound"]:
         sys.exit(f"the run was not sound: {report}")
     return float(report["figures"]["server_cpu_us_per_delivery"])
@@ -43,8 +38,6 @@ def main() -> None:
     parser.add_argument("--requests", type=int, default=200, help="POST requests per run")
     parser.add_argument("--rounds", type=int, default=5)
     args = parser.parse_args()
-    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
 
     worst = 0.0
     for binding in ("sse", "ws"):
@@ -59,7 +52,3 @@ def main() -> None:
             worst = max(worst, cursors / plain)
     print(f"worst ratio: {worst:.3f} (target: at most {TARGET})")
     sys.exit(worst > TARGET)
-
-
-if __name__ == "__main__":
-    main()

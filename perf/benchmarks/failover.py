@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure the session transport on PostgreSQL: throughput and takeover pauses.
 
 Throughput: aep-load posts tracked events in batches of 50. The baseline is
@@ -19,9 +18,7 @@ import json
 import os
 import re
 import signal
-import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -31,7 +28,11 @@ from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-MANUAL = Path(__file__).resolve().parent.parent / "docs/guide/proxies.md"
+from harness.figures import summary
+from harness.servers import Process, await_ready, free_port, output, running
+
+MANUAL = Path(__file__).resolve().parents[2] / "docs/guide/proxies.md"
+SEARCH_PATH = {"PATH": os.environ["PATH"]}
 BATCH = 50
 THROUGHPUT_RATIO_MIN = 0.5
 PAUSE_MAX_S = {signal.SIGTERM: 3.0, signal.SIGKILL: 15.0}
@@ -66,13 +67,6 @@ BARE_SETTLE = "".join(
 )
 
 
-def output(*command: str | Path, stdin: str = "") -> str:
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=300, check=False)
-    if done.returncode != 0:
-        sys.exit(f"{command[0]} failed: {done.stderr or done.stdout}")
-    return done.stdout
-
-
 @contextmanager
 def schema(database: str) -> Iterator[str]:
     """Create a temporary schema. Yield a URL that selects it and durable commits."""
@@ -82,21 +76,6 @@ def schema(database: str) -> Iterator[str]:
         yield f"{database}{'&' if '?' in database else '?'}options=-csearch_path%3D{name}%20-csynchronous_commit%3Don"
     finally:
         output("psql", "-X", database, "-c", f"DROP SCHEMA {name} CASCADE")
-
-
-@contextmanager
-def process(command: list[str | Path], settings: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
-    environment = {"PATH": os.environ["PATH"], **settings}
-    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as child:
-        try:
-            yield child
-        finally:
-            child.kill()
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 def request(port: int, target: str, body: str | None = None) -> tuple[int, bytes]:
@@ -120,7 +99,7 @@ def wait_until(what: str, condition: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-def start_relay(stack: ExitStack, binary: Path, url: str, port: int, status: int) -> subprocess.Popen[bytes]:
+def start_relay(stack: ExitStack, binary: Path, url: str, port: int, status: int) -> Process:
     """Start a relay, and wait until /healthz/active has this status."""
     settings = {
         "AEP_PORT": str(port),
@@ -129,8 +108,8 @@ def start_relay(stack: ExitStack, binary: Path, url: str, port: int, status: int
         "AEP_SESSION_DATABASE_URL": url,
         "AEP_SESSION_MAX_PENDING": "1000000",
     }
-    relay = stack.enter_context(process([binary], settings))
-    wait_until("the relay has its role", lambda: request(port, "/healthz/active")[0] == status)
+    relay = stack.enter_context(running(binary, env=SEARCH_PATH | settings))
+    await_ready("the relay", relay, lambda: request(port, "/healthz/active")[0] == status)
     return relay
 
 
@@ -153,10 +132,6 @@ def bare_rate(binary: Path, database: str, settles: bool, seconds: int) -> float
         url += "%20-cenable_seqscan%3Doff"
         report = output("pgbench", "-nMprepared", "-Dlast=0", f"-T{seconds}", "-f-", url, stdin=script)
         return BATCH * float(report.partition("tps = ")[2].split()[0])
-
-
-def summary(values: list[float], digits: int) -> str:
-    return f"{statistics.median(values):,.{digits}f} ({min(values):,.{digits}f}-{max(values):,.{digits}f})"
 
 
 def measure_throughput(binary: Path, load: Path, database: str, rounds: int, seconds: int, prepared: bool) -> bool:
@@ -226,7 +201,7 @@ def measure_pauses(binary: Path, database: str, rounds: int, pending: int) -> bo
         relays = [start_relay(stack, binary, url, *role) for role in zip(ports, [200, 503], strict=True)]
         port = free_port()
         print(haproxy_recipe(binary, port, ports), file=site, flush=True)
-        stack.enter_context(process(["haproxy", "-q", "-db", "-f", site.name], {}))
+        stack.enter_context(running("haproxy", "-q", "-db", "-f", site.name, env=SEARCH_PATH))
         post(port, "worker", [event("subscription.requested", {"types": "task.*", "delivery_mode": "at_least_once"})])
         for start in range(0, pending, 500):
             post_tasks(port, min(500, pending - start))
@@ -271,7 +246,3 @@ def main() -> None:
     if arguments.only != "throughput":
         is_met &= measure_pauses(binary, arguments.database, arguments.takeovers, arguments.pending)
     sys.exit(not is_met)
-
-
-if __name__ == "__main__":
-    main()

@@ -4,8 +4,8 @@ Every consumer subscribes to everything, with a JWT that grants one session of i
 prefix of its own. The script publishes to one consumer's session and compares the relay's CPU time per event with that
 of a relay that has only that consumer. It exits with status 1 if the ratio exceeds the target. Linux only.
 
-    python3 perf/grants.py target/release/aep-relay
-    python3 perf/grants.py target/release/aep-relay --prefixes
+    perf/compare grants target/release/aep-relay
+    perf/compare grants target/release/aep-relay --prefixes
 """
 
 import argparse
@@ -13,17 +13,16 @@ import base64
 import hmac
 import http.client
 import json
-import resource
 import secrets
 import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from urllib.parse import urlsplit
+
+from harness.servers import Server, relay_server
 
 TARGET = 1.2
 TIMEOUT = 30
@@ -52,13 +51,10 @@ def read_until(stream: socket.socket, marker: bytes) -> bytes:
 
 
 class Relay:
-    """A relay on a free loopback port, with its consumers."""
+    """A relay with its consumers."""
 
-    def __init__(self, stack: ExitStack, command: list[str], consumers: int, prefixes: bool) -> None:
-        self.process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={}))
-        stack.callback(self.process.kill)
-        assert self.process.stdout
-        self.port = urlsplit(self.process.stdout.readline().split()[2]).port
+    def __init__(self, server: Server, stack: ExitStack, consumers: int, prefixes: bool) -> None:
+        self.server = server
         # Subjects have many lengths, as e-mail addresses do, because the relay groups prefixes by length.
         names = [f"s{index}" + prefixes * ("@" + "x" * ((index + 15) % 30)) for index in range(consumers)]
         self.session = f"{names[0]}/nightly-run-0001" if prefixes else names[0]
@@ -66,23 +62,18 @@ class Relay:
         self.seq = 0
 
     def subscribe(self, session: str, prefixes: bool) -> socket.socket:
-        assert self.port
-        stream = socket.create_connection(("127.0.0.1", self.port), TIMEOUT)
+        stream = socket.create_connection(("127.0.0.1", self.server.port), TIMEOUT)
         token = bearer(session, {} if prefixes else {"read": [{"filter": {"session": session}}]})
         stream.sendall(f"GET /stream HTTP/1.0\r\nAuthorization: {token}\r\n\r\n".encode())
         read_until(stream, b": open\n\n")
         return stream
 
-    def cpu_ns(self) -> int:
-        threads = Path(f"/proc/{self.process.pid}/task").glob("*/schedstat")
-        return sum(int(path.read_text().split()[0]) for path in threads)
-
     def measure(self, requests: int, batch: int) -> float:
         """Publishes to the first consumer's session. Returns the relay's CPU nanoseconds per event."""
-        publisher = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+        publisher = http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=TIMEOUT)
         token = bearer("publisher", {"publish": [{"session": self.session}]})
         headers = {"Authorization": token, "Content-Type": "application/x-ndjson"}
-        before = self.cpu_ns()
+        before = self.server.cpu_ns()
         for _ in range(requests):
             body = "".join(
                 f'{{"aep":"0.1","id":"e{seq}","type":"progress.step","time":"2026-01-01T00:00:00Z",'
@@ -97,11 +88,11 @@ class Relay:
             if read_until(self.streams[0], f'"seq":{self.seq - 1}}}\n\n'.encode()).count(b"data:") != batch:
                 sys.exit("the consumer did not receive each event once")
         publisher.close()
-        return (self.cpu_ns() - before) / (requests * batch)
+        return (self.server.cpu_ns() - before) / (requests * batch)
 
     def check_isolation(self) -> None:
         """Stops the relay, and checks that the other consumers stayed connected and received no event."""
-        self.process.terminate()
+        self.server.process.terminate()
         if any(b"data:" in read_until(stream, b": shutting-down") for stream in self.streams[1:]):
             sys.exit("a consumer received an event of another session")
 
@@ -115,8 +106,6 @@ def main() -> None:
     parser.add_argument("--batch", type=int, default=50, help="events per request")
     parser.add_argument("--rounds", type=int, default=7)
     args = parser.parse_args()
-    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
 
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -124,9 +113,11 @@ def main() -> None:
         config = directory / "relay.toml"
         issuer = f"[auth.jwt]\nissuer = 'bench'\naudience = 'relay'\nsecret-file = '{directory}/secret'\n"
         config.write_text(issuer + args.prefixes * PREFIX_RULE)
-        command = [str(args.binary.resolve()), f"--config={config}", "--port=0", "--cores=1", "--log=error"]
-        command.append(f"--max-connections={args.consumers + 100}")
-        relays = [Relay(stack, command, count, args.prefixes) for count in (1, args.consumers)]
+        flags = [f"--config={config}", "--cores=1", f"--max-connections={args.consumers + 100}"]
+        relays = []
+        for count in (1, args.consumers):
+            server = stack.enter_context(relay_server(args.binary.resolve(), *flags, env={}))
+            relays.append(Relay(server, stack, count, args.prefixes))
         # Alternating between the relays spreads the machine's noise over both.
         rounds = [[relay.measure(args.requests, args.batch) for relay in relays] for _ in range(args.rounds)]
         relays[1].check_isolation()
@@ -136,7 +127,3 @@ def main() -> None:
     print(f"{args.consumers} consumers: {many:.0f} ns of CPU per event")
     print(f"ratio: {many / one:.2f} (target: at most {TARGET})")
     sys.exit(many / one > TARGET)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,10 +1,9 @@
-#!/usr/bin/env python3
 """Measure the stored history against a relay on a local nats-server, a relay without history, and a smaller store.
 
 Needs nats-server, `cargo build --release --features load`, and about 4 GB in the temporary directory, which should be
 on a real disk. Each pair is measured back to back on fresh processes, and the medians are printed as Markdown.
 
-    python3 perf/history.py TRACE.jsonl
+    perf/compare history TRACE.jsonl
 """
 
 import argparse
@@ -22,7 +21,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from cluster import BATCH, ENVIRONMENT, PUBLISHERS, Bench, Figures, Server, medians, nats_server, prepare_process
+from benchmarks.cluster import BATCH, PUBLISHERS, Bench
+from harness.figures import Figures, medians
+from harness.servers import ENVIRONMENT, Server, nats_server
 
 SINGLE_PUBLISHERS = 200
 # Large enough that filling the store removes nothing.
@@ -140,7 +141,6 @@ def main() -> None:
     parser.add_argument("--sessions", type=int, default=5000, help="sessions to scale the trace to")
     parser.add_argument("--events", type=int, default=5_000_000, help="events in the large store; the small has a tenth")
     arguments = parser.parse_args()
-    prepare_process()
     bench = HistoryBench(
         arguments.binaries.resolve(), arguments.seconds, arguments.consumers, arguments.trace, arguments.sessions
     )
@@ -153,7 +153,3 @@ def main() -> None:
         figures |= {"disk": bench.fill(large, arguments.events), "one": 1}
         figures |= medians(arguments.rounds, lambda: bench.restart(small, "small") | bench.restart(large, "large"))
     print_targets(figures, arguments.consumers, arguments.events)
-
-
-if __name__ == "__main__":
-    main()

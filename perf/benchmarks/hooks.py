@@ -4,7 +4,7 @@ The script runs the hooks of tool calls against a local relay, in a new session 
 capture level and at `redacted`, there also with output that needs every masking rule. It exits with status 1 if a
 99th percentile exceeds the target.
 
-    python3 perf/hooks.py target/release/aep-relay
+    perf/compare hooks target/release/aep-relay
 """
 
 import argparse
@@ -16,6 +16,8 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
+
+from harness.servers import relay_server
 
 TARGET_MS = 15.0
 TIMEOUT = 30
@@ -60,28 +62,23 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as home:
         token, token_file = secrets.token_hex(16), Path(home, "token")
         token_file.write_text(token)
-        serve = [binary, "--port=0", f"--token-file={token_file}", "--log=error"]
-        with subprocess.Popen(serve, env={}, stdout=subprocess.PIPE, text=True) as relay:
-            try:
-                assert relay.stdout is not None
-                url = relay.stdout.readline().split()[2]
-                command = [binary, "hook", "codex", f"--url={url}", f"--token-file={token_file}", "--timeout=10s"]
-                for number in range(arguments.length):
-                    run_hook(command, home, payload("long", number))
-                redacted = [*command, "--capture=redacted"]
-                cases = {"new": command, "long": command, "redacted": redacted, "masked": redacted}
-                times: dict[str, list[float]] = {session: [] for session in cases}
-                for number in range(arguments.runs):
-                    for session, case in cases.items():
-                        times[session].append(run_hook(case, home, payload(session, number)))
-                request = urllib.request.Request(f"{url}/stream?live=0&from=all&access_token={token}")
-                opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-                with opener.open(request, timeout=TIMEOUT) as replay:
-                    last = f":{arguments.length + arguments.runs - 1}\n".encode()
-                    if not any(line.startswith(b"id: long:") and line.endswith(last) for line in replay):
-                        sys.exit("the relay does not hold the long session's last event")
-            finally:
-                relay.terminate()
+        with relay_server(binary, f"--token-file={token_file}", env={}) as relay:
+            url = relay.url
+            command = [binary, "hook", "codex", f"--url={url}", f"--token-file={token_file}", "--timeout=10s"]
+            for number in range(arguments.length):
+                run_hook(command, home, payload("long", number))
+            redacted = [*command, "--capture=redacted"]
+            cases = {"new": command, "long": command, "redacted": redacted, "masked": redacted}
+            times: dict[str, list[float]] = {session: [] for session in cases}
+            for number in range(arguments.runs):
+                for session, case in cases.items():
+                    times[session].append(run_hook(case, home, payload(session, number)))
+            request = urllib.request.Request(f"{url}/stream?live=0&from=all&access_token={token}")
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            with opener.open(request, timeout=TIMEOUT) as replay:
+                last = f":{arguments.length + arguments.runs - 1}\n".encode()
+                if not any(line.startswith(b"id: long:") and line.endswith(last) for line in replay):
+                    sys.exit("the relay does not hold the long session's last event")
     worst = 0.0
     for session, samples in times.items():
         samples.sort()
@@ -89,7 +86,3 @@ def main() -> int:
         print(f"{session + ' session':18} p50 {median:5.1f} ms   p99 {p99:5.1f} ms   {p99 / TARGET_MS:.2f} x the target")
         worst = max(worst, p99)
     return int(worst > TARGET_MS)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

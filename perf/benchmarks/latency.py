@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure p99 latency against load for aep-relay and other servers. Writes latency.json and latency.svg.
 
 Each server is started and pinned as in perf/compare, and gets rising rates until its p99 exceeds 1 s or a run
@@ -9,8 +8,6 @@ rounds.
 import argparse
 import json
 import math
-import os
-import resource
 import runpy
 import statistics
 import subprocess
@@ -18,8 +15,10 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-PERF = Path(__file__).resolve().parent
-COMPARE = runpy.run_path(str(PERF / "compare"))
+from harness.servers import ENVIRONMENT
+
+PERF = Path(__file__).resolve().parents[1]
+COMPARE = runpy.run_path(str(PERF / "benchmarks/compare"))
 SERVERS = ["relay", "reference", "nats", "bun"]
 # A server's line ends at the first rate with a higher p99.
 P99_MAX_US = 1_000_000
@@ -55,8 +54,7 @@ def measure(server: str, url: str, workload: Workload, rate: int, options: argpa
     arguments = (f"fanout {workload.arguments} --rate {rate} --duration {options.duration} --warmup 500ms --threads 1 "
                  f"--binding ws --publish ws --severity notice --json --kind {COMPARE['KINDS'][server]} --target {url}")
     command = ["taskset", "-c", options.generator_cpu, str(COMPARE["RELEASE"] / "aep-load"), *arguments.split()]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("AEP_")}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=environment, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=ENVIRONMENT, check=False)
     if done.returncode != 0:
         reason = done.stderr.strip() or f"exit status {done.returncode}"
         print(f"{server} does not carry {rate} events/s: {reason}", file=sys.stderr)
@@ -118,7 +116,6 @@ def main() -> None:
         if needed := COMPARE["missing"](server):
             sys.exit(f"{server} needs {needed}")
     COMPARE["build"](options, "--bins")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     machine = COMPARE["machine_now"](options, SERVERS)
     document = {"arguments": sys.argv[1:], "machine": machine, "curves": [curve(one, options) for one in WORKLOADS]}
     options.output.mkdir(parents=True, exist_ok=True)
@@ -126,7 +123,3 @@ def main() -> None:
     results.write_text(json.dumps(document, indent=1) + "\n")
     subprocess.run([COMPARE["RELEASE"] / "aep-chart", results, chart], check=True)
     print(f"written: {results}, {chart}")
-
-
-if __name__ == "__main__":
-    main()

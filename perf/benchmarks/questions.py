@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure what it costs to find the open questions among many sessions.
 
 The input has 5,000 sessions of a dozen events. Each asks a question. 50 of them, evenly spread from the oldest to the
@@ -15,33 +14,32 @@ all questions that its token may read, and the relay is idle again.
 
 Needs Linux, Chromium, nats-server and a release build.
 
-    python3 perf/questions.py target/release/aep-relay
+    perf/compare questions target/release/aep-relay
 """
 
 import argparse
 import json
-import os
 import selectors
-import signal
 import socket
 import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlencode
 
-from browser import Browser, chromium
-from cluster import Figures, Server, medians, nats_server, prepare_process, running
-from history import STORE_BYTES, connect
-from replay import TIMEOUT, cpu_ms, pair, print_rows, wait_until_idle
-from replay_data import TOKEN, members, publish
+from benchmarks.history import STORE_BYTES, connect
+from benchmarks.replay import TIMEOUT, cpu_ms, pair, print_rows, wait_until_idle
+from harness.browser import Browser, chromium
+from harness.figures import Figures, medians
+from harness.replay_data import TOKEN, members, publish
+from harness.servers import Server, nats_server, relay_server
 
 GROWTH = 10
 TOOL_CALLS = 4
@@ -105,7 +103,7 @@ class CountingProxy:
     """Forwards connections to a relay while it is entered, and counts the bytes that the relay sends."""
 
     def __init__(self, relay: Server) -> None:
-        self.target = ("127.0.0.1", urlsplit(relay.url).port or 0)
+        self.target = ("127.0.0.1", relay.port)
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
         self.received = 0
@@ -169,15 +167,10 @@ class QuestionsBench:
         grant = f'read = [{{ filter = {{ session = "{session_name(0)}" }} }}]\n'
         (self.directory / "relay.toml").write_text(entry + grant)
 
-    @contextmanager
-    def relay(self, *options: str) -> Iterator[Server]:
+    def relay(self, *options: str) -> AbstractContextManager[Server]:
         """Run a relay, which is killed afterwards."""
         access = [f"--config={self.directory / 'relay.toml'}", f"--token-file={self.directory / TOKEN}"]
-        with running(self.binary, "--port=0", "--cores=2", "--log=error", *access, *options) as child:
-            words = child.stdout.readline().split() if child.stdout else []
-            if not words:
-                sys.exit("the relay did not start")
-            yield Server(words[2], child.pid)
+        return relay_server(self.binary, "--cores=2", *access, *options)
 
     def history(self, growth: int) -> list[str]:
         return ["--history", f"--data-dir={self.directory / f'history-{growth}'}", f"--history-bytes={STORE_BYTES}"]
@@ -218,8 +211,7 @@ class QuestionsBench:
             with self.relay(*self.history(growth)) as relay:
                 if growth > 1:
                     self.fill(relay, growth)
-                os.kill(relay.pid, signal.SIGTERM)
-                os.waitid(os.P_PID, relay.pid, os.WEXITED | os.WNOWAIT)
+                relay.shut_down()
 
     def start_and_route(self, growth: int) -> Figures:
         with self.relay(*self.history(growth)) as relay:
@@ -260,7 +252,6 @@ def main() -> None:
     arguments = parser.parse_args()
     if not 2 <= arguments.questions <= arguments.sessions:
         parser.error("--questions must be between 2 and --sessions")
-    prepare_process()
     with tempfile.TemporaryDirectory() as directory, chromium() as browser:
         bench = QuestionsBench(arguments.binary.resolve(), Path(directory), arguments.sessions, arguments.questions)
         bench.write_config()
@@ -269,7 +260,3 @@ def main() -> None:
         figures = medians(arguments.rounds, partial(bench.costs, browser))
         print("\n| Measure | Compared | Larger | Smaller | Ratio | Target | Met |\n|---|---|---:|---:|---:|---|---|")
         print_rows(f"{GROWTH * arguments.sessions:,} and {arguments.sessions:,} sessions", figures)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,35 +1,32 @@
-#!/usr/bin/env python3
 """Measure whether reads and removals get more expensive with a larger stored history, or with more cores.
 
 Needs Linux, Chromium, a release build and about 1.5 GB on a real disk. Each pair is measured back to back on fresh
 processes, and the medians are printed as Markdown. CPU times are the relay's.
 
-    python3 perf/replay.py TRACE.jsonl
+    perf/compare replay TRACE.jsonl
 """
 
 import argparse
 import json
-import os
 import selectors
 import shutil
-import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from urllib.parse import urlsplit
 
-from browser import Browser, chromium
-from cluster import ENVIRONMENT, Figures, Server, medians, prepare_process, running
-from history import STORE_BYTES, connect, get
-from replay_data import BATCH_EVENTS, TOKEN, Fleet, publish, send, timestamp
+from benchmarks.history import STORE_BYTES, connect, get
+from harness.browser import Browser, chromium
+from harness.figures import Figures, medians
+from harness.replay_data import BATCH_EVENTS, TOKEN, Fleet, publish, send, timestamp
+from harness.servers import ENVIRONMENT, Server, relay_server, running
 
 TARGET = 2
 TIMEOUT = 120
@@ -39,7 +36,7 @@ GRANTS = {"one-agent": 'agent = "codex"', "one-team": 'session = "pay-*"', "ques
 
 
 def cpu_ms(relay: Server) -> float:
-    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{relay.pid}").glob("task/*/schedstat")) / 1e6
+    return relay.cpu_ns() / 1e6
 
 
 def wait_until_idle(relay: Server) -> None:
@@ -79,16 +76,11 @@ class ReplayBench:
         ]
         (self.directory / "relay.toml").write_text("".join(entries))
 
-    @contextmanager
-    def relay(self, data: Path, *options: str, cores: int = 2) -> Iterator[Server]:
+    def relay(self, data: Path, *options: str, cores: int = 2) -> AbstractContextManager[Server]:
         """Run a relay with a history in `data`. It is killed afterwards."""
         access = [f"--config={self.directory / 'relay.toml'}", f"--token-file={self.directory / TOKEN}"]
         history = ["--history", f"--data-dir={data}", f"--history-bytes={STORE_BYTES}"]
-        with running(self.binary, "--port=0", f"--cores={cores}", "--log=error", *access, *history, *options) as child:
-            words = child.stdout.readline().split() if child.stdout else []
-            if not words:
-                sys.exit("the relay did not start")
-            yield Server(words[2], child.pid)
+        return relay_server(self.binary, f"--cores={cores}", *access, *history, *options)
 
     def store(self, mib: int) -> Store:
         """Return a history of `mib` MiB, and fill it unless an earlier run has."""
@@ -120,9 +112,8 @@ class ReplayBench:
     def start_notify(self, relay: Server) -> None:
         # No event is published meanwhile, so nothing is sent to the destination.
         command = self.client(relay, "notify", "--format=ntfy", f"--to={relay.url}/unused")
-        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT) as child:
+        with running(*command, stderr=subprocess.PIPE) as child:
             line = child.stderr.readline() if child.stderr else ""
-            child.kill()
         if "watching the relay" not in line:
             sys.exit(f"notify failed: {line}")
 
@@ -160,8 +151,7 @@ class ReplayBench:
                 publish(connection, fleet.endless_session("removed"), 1 if expires else count)
                 wait_until_idle(relay)
                 # After a crash, the first POST would also wait for the recovery of the write-ahead log.
-                os.kill(relay.pid, signal.SIGTERM)
-                os.waitid(os.P_PID, relay.pid, os.WEXITED | os.WNOWAIT)
+                relay.shut_down()
             age = f"--history-age={'2s' if expires else '1d'}"
             with self.relay(Path(data), age) as relay, connect(relay) as connection, ThreadPoolExecutor() as pool:
                 events, longest, begun = fleet.endless_session("other"), 0.0, time.perf_counter()
@@ -197,7 +187,7 @@ def list_until(event_number: int, relay: Server) -> None:
 def resume(cursor: str, consumers: int, relay: Server) -> None:
     """Resume all consumers at once, and read until each is live and has received every missed event."""
     request = f"GET /stream?cursor={cursor}&access_token={TOKEN} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()
-    address = ("127.0.0.1", urlsplit(relay.url).port or 0)
+    address = ("127.0.0.1", relay.port)
     with ExitStack() as stack, selectors.DefaultSelector() as pending:
         for stream in [stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(consumers)]:
             stream.sendall(request)
@@ -249,7 +239,6 @@ def main() -> None:
     parser.add_argument("--consumers", type=int, default=500, help="consumers that resume together")
     parser.add_argument("--removed", type=int, default=150_000, help="events to remove; the baseline has a hundredth")
     arguments = parser.parse_args()
-    prepare_process()
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(arguments.data or temporary).resolve()
         directory.mkdir(parents=True, exist_ok=True)
@@ -266,7 +255,3 @@ def main() -> None:
         print("| Measure | Compared | Larger | Smaller | Ratio | Target | Met |\n|---|---|---:|---:|---:|---|---|")
         for comparison, measure in (scenarios[name] for name in arguments.only or scenarios):
             print_rows(comparison, medians(arguments.rounds, measure))
-
-
-if __name__ == "__main__":
-    main()

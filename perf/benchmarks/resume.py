@@ -4,18 +4,18 @@ Two relays hold 500 and 5,000 sessions. In each round, a consumer misses ten eve
 times. The script compares the relays' CPU time per resume, and exits with status 1 if the ratio exceeds the target.
 Linux only.
 
-    python3 perf/resume.py target/release/aep-relay
+    perf/compare resume target/release/aep-relay
 """
 
 import argparse
 import http.client
 import json
 import statistics
-import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from urllib.parse import urlsplit
+
+from harness.servers import relay_server
 
 TARGET = 2.0
 TIMEOUT = 30
@@ -27,11 +27,8 @@ class Relay:
     """A relay on a free loopback port, filled with sessions."""
 
     def __init__(self, stack: ExitStack, binary: Path, cores: int, sessions: int) -> None:
-        command = [str(binary.resolve()), "--port=0", f"--cores={cores}", f"--max-sessions={sessions}", "--log=error"]
-        self.process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={}))
-        stack.callback(self.process.kill)
-        assert self.process.stdout
-        self.port = urlsplit(self.process.stdout.readline().split()[2]).port
+        flags = [f"--cores={cores}", f"--max-sessions={sessions}"]
+        self.server = stack.enter_context(relay_server(binary.resolve(), *flags, env={}))
         self.sessions = sessions
         self.published = 0
         for _ in range(sessions * EVENTS_PER_SESSION // 100):
@@ -40,7 +37,7 @@ class Relay:
             sys.exit(f"the relay does not hold {sessions} sessions")
 
     def request(self, method: str, target: str, body: str = "") -> bytes:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+        connection = http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=TIMEOUT)
         connection.request(method, target, body.encode() or None, {"Content-Type": "application/x-ndjson"})
         response = connection.getresponse()
         if response.status >= 300:
@@ -59,13 +56,9 @@ class Relay:
         self.published += count
         self.request("POST", "/events", body)
 
-    def cpu_ns(self) -> int:
-        threads = Path(f"/proc/{self.process.pid}/task").glob("*/schedstat")
-        return sum(int(path.read_text().split()[0]) for path in threads)
-
     def resume(self, cursor: str) -> None:
         """Resumes a live stream, and reads it up to the end of the replay."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+        connection = http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=TIMEOUT)
         connection.request("GET", "/stream?cursor=now", headers={"Last-Event-ID": cursor})
         response, received = connection.getresponse(), b""
         while b": live\n" not in received:
@@ -81,10 +74,10 @@ class Relay:
         """Returns the relay's CPU microseconds per resume."""
         cursor = json.loads(self.request("GET", "/history?limit=0"))["cursor"]
         self.publish(MISSED)
-        before = self.cpu_ns()
+        before = self.server.cpu_ns()
         for _ in range(resumes):
             self.resume(cursor)
-        return (self.cpu_ns() - before) / resumes / 1000
+        return (self.server.cpu_ns() - before) / resumes / 1000
 
 
 def main() -> None:
@@ -105,7 +98,3 @@ def main() -> None:
     print(f"5,000 sessions: {many:.0f} us of CPU per resume")
     print(f"ratio: {many / few:.2f} (target: at most {TARGET})")
     sys.exit(many / few > TARGET)
-
-
-if __name__ == "__main__":
-    main()

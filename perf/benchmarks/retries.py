@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure how a burst of retries delays other clients of the session transport (Linux only).
 
 One aep-load publishes 10,000 tracked events and acknowledges none, which causes 20,000 retries and 10,000 dead
@@ -19,27 +18,22 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from harness.servers import ENVIRONMENT, relay_server, running
+
 BURST = "sessions --tracked 1 --events 10000 --rate 10000 --batch 100 --size 400 --ack-loss 1"
 OBSERVER = "sessions --subscribers 0 --streams 10 --rate 1000 --duration 1500ms --json"
 # Each case names the relay that gets the burst. The observer always uses relay 0.
 CASES: dict[str, int | None] = {"no burst": None, "burst": 0, "burst on another relay": 1}
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("AEP_")}
 
 
 @contextmanager
 def relay(binaries: Path, realtime: bool) -> Iterator[str]:
     """Run a relay with one core and yield its URL."""
     with tempfile.TemporaryDirectory(prefix="aep-retries-") as data:
-        command = [str(binaries / "aep-relay"), "--port=0", "--cores=1", "--log=error", "--sessions", "--data-dir", data]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=ENVIRONMENT) as process:
-            try:
-                assert process.stdout
-                url = process.stdout.readline().split()[2]
-                if realtime:
-                    os.sched_setscheduler(core_thread(process.pid), os.SCHED_FIFO, os.sched_param(1))
-                yield url
-            finally:
-                process.kill()
+        with relay_server(binaries / "aep-relay", "--cores=1", "--sessions", "--data-dir", data) as server:
+            if realtime:
+                os.sched_setscheduler(core_thread(server.pid), os.SCHED_FIFO, os.sched_param(1))
+            yield server.url
 
 
 def core_thread(pid: int) -> int:
@@ -59,8 +53,7 @@ def p99_us(binaries: Path, burst_on: int | None, realtime: bool) -> float:
         burst = None
         if burst_on is not None:
             command = [load, *BURST.split(), "--target", urls[burst_on]]
-            burst = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, env=ENVIRONMENT))
-            stack.callback(burst.kill)
+            burst = stack.enter_context(running(*command, stdout=subprocess.DEVNULL))
         time.sleep(0.5)
         command = ["chrt", "-f", "1"] * realtime + [load, *OBSERVER.split(), "--target", urls[0]]
         report = subprocess.check_output(command, env=ENVIRONMENT, timeout=60)
@@ -82,7 +75,3 @@ def main() -> None:
         ratios = [one[name] / one["no burst"] for one in rounds]
         print(f"{name}: p99 {statistics.median(one[name] for one in rounds):.0f} µs, "
               f"{statistics.median(ratios):.1f} x ({min(ratios):.1f}-{max(ratios):.1f})")
-
-
-if __name__ == "__main__":
-    main()

@@ -5,7 +5,7 @@ snapshot, and resume in the same way. The first streams only warm the cores up, 
 stream. The script exits with status 1 if a cost on 64 cores exceeds twice that on 2, or if a stream cannot come back.
 Linux only.
 
-    python3 perf/streams.py target/release/aep-relay
+    perf/compare streams target/release/aep-relay
 """
 
 import argparse
@@ -16,14 +16,15 @@ import resource
 import selectors
 import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
+
+from harness.servers import Server, relay_server
 
 TARGET = 2.0
 TIMEOUT = 60
@@ -55,14 +56,12 @@ def session(number: int) -> str:
 class Relay:
     """A relay on a free loopback port, and the streams that are open on it."""
 
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        assert process.stdout
-        self.process = process
-        self.port = urlsplit(process.stdout.readline().split()[2]).port or 0
+    def __init__(self, server: Server) -> None:
+        self.server = server
         self.streams: list[Stream] = []
 
     def request(self, method: str, target: str, body: str = "") -> str:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+        connection = http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=TIMEOUT)
         connection.request(method, target, body.encode() or None, {"Content-Type": "application/x-ndjson"})
         response = connection.getresponse()
         text = response.read().decode()
@@ -83,10 +82,8 @@ class Relay:
     def usage(self) -> tuple[float, float, float]:
         """Returns the counted bytes, the resident bytes and the CPU microseconds."""
         counted = re.findall(r"^aep_relay_remembered_bytes\S* (\d+)", self.request("GET", "/metrics"), re.MULTILINE)
-        process = Path(f"/proc/{self.process.pid}")
-        resident = int((process / "statm").read_text().split()[1]) * resource.getpagesize()
-        nanoseconds = sum(int(path.read_text().split()[0]) for path in process.glob("task/*/schedstat"))
-        return sum(map(int, counted)), resident, nanoseconds / 1000
+        resident = int(Path(f"/proc/{self.server.pid}/statm").read_text().split()[1]) * resource.getpagesize()
+        return sum(map(int, counted)), resident, self.server.cpu_ns() / 1000
 
     def open(self, listed: int, cursors: list[str], burst: int) -> None:
         """Opens a stream for each cursor, `burst` at a time, and reads each until it is live or refused."""
@@ -96,7 +93,7 @@ class Relay:
                 for cursor in cursors[first : first + burst]:
                     names = [session(len(self.streams) + offset) for offset in range(listed)]
                     query = f"cursor={cursor}&filter={quote(json.dumps({'session': names} if names else {}))}"
-                    stream = Stream(socket.create_connection(("127.0.0.1", self.port), TIMEOUT))
+                    stream = Stream(socket.create_connection(("127.0.0.1", self.server.port), TIMEOUT))
                     requests.append((stream, f"GET /stream?{query} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()))
                     pending.register(stream.socket, selectors.EVENT_READ, stream)
                     self.streams.append(stream)
@@ -120,8 +117,7 @@ class Relay:
         for stream in self.streams:
             stream.socket.close()
         self.publish(1, step)
-        self.process.terminate()
-        self.process.wait(TIMEOUT)
+        self.server.shut_down()
         return cursors
 
 
@@ -137,17 +133,15 @@ def read_until_live(pending: selectors.BaseSelector) -> None:
 
 @contextmanager
 def running(binary: Path, cores: int, directory: str, *options: str) -> Iterator[Relay]:
-    command = [str(binary.resolve()), "--port=0", f"--cores={cores}", f"--max-sessions={SESSIONS}", "--log=error"]
-    command += [f"--snapshot={directory}/snapshot", *options]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={}) as process:
-        streams: list[Stream] = []
+    flags = [f"--cores={cores}", f"--max-sessions={SESSIONS}", f"--snapshot={directory}/snapshot", *options]
+    with relay_server(binary.resolve(), *flags, env={}) as server:
+        relay = Relay(server)
         try:
-            relay = Relay(process)
-            streams = relay.streams
             yield relay
         finally:
-            process.kill()
-            for stream in streams:
+            # Kill the relay first, so that it does not work through thousands of disconnects.
+            server.process.kill()
+            for stream in relay.streams:
                 stream.socket.close()
 
 
@@ -188,8 +182,6 @@ def main() -> None:
     args = parser.parse_args()
     if WARM_UP + args.streams > SESSIONS:
         parser.error(f"--streams must be at most {SESSIONS - WARM_UP}, so that no two streams have the same filter")
-    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
 
     print("| Stream | Cost | 2 cores | 64 cores | Ratio |\n|---|---|---:|---:|---:|")
     labels = [(start, cost) for start in ("new", "resumed") for cost in ("Counted bytes", "Resident bytes", "CPU µs")]
@@ -208,7 +200,3 @@ def main() -> None:
     print(f"\nOf 1,200 streams with --subscription-bytes 16MiB, {back[0]} come back on 2 cores and {back[1]} on 64.")
     print(f"Worst ratio: {worst:.2f} (target: at most {TARGET})")
     sys.exit(worst > TARGET or min(back) < 1200)
-
-
-if __name__ == "__main__":
-    main()

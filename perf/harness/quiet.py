@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from urllib.parse import quote
 
-from timed_websocket import TIMEOUT_S, Json, WebSocket
+from harness.timed_websocket import TIMEOUT_S, Json, WebSocket
 
 SESSION = "quiet"
 EVENT_TYPE = "tool.output"

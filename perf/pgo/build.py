@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Build aep-relay and aep-load with profile-guided optimisation, in target/TARGET/release.
 
-The script builds instrumented binaries, runs the load in pgo_training.py over loopback, and builds again with the
+The script builds instrumented binaries, runs the load in perf/pgo/training.py over loopback, and builds again with the
 profile. It needs openssl and `rustup component add llvm-tools`. Without rustup, set LLVM_PROFDATA to an llvm-profdata
 of the LLVM version that `rustc -vV` prints.
 
@@ -19,10 +18,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from cluster import prepare_process
-from pgo_training import STAGES, relay_profile, train
+from pgo.training import STAGES, relay_profile, train
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("aep-relay", "aep-load")
 # The programs share their compiled dependencies, and so one profile. aep-load's counts keep its loops from being
 # compiled as cold code. The relay's counts are multiplied by this weight, so that they decide what is hot.
@@ -98,13 +96,12 @@ def merge(profdata: str, directory: Path) -> Path:
     return merged.rename(merged.with_stem(digest[:16]))
 
 
-def main() -> None:
+def build_with_profile() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--target", help="a Rust target whose programs run on this machine (default: the host)")
     parser.add_argument("--config", action="append", default=[], metavar="KEY=VALUE", help="a Cargo setting; repeatable")
     options = parser.parse_args()
     options.target = options.target or output("rustc", "--print", "host-tuple")
-    prepare_process()
     if not shutil.which("openssl"):
         sys.exit("openssl is missing; the training needs it to create a TLS certificate")
     profdata = find_profdata()
@@ -127,8 +124,8 @@ def main() -> None:
         print(f"built: {release / program}")
 
 
-if __name__ == "__main__":
+def main() -> None:
     try:
-        main()
+        build_with_profile()
     except (OSError, subprocess.SubprocessError) as error:
         sys.exit(f"the profile-guided build failed: {error}")

@@ -1,4 +1,4 @@
-"""The training load of a profile-guided build. To try it with any build: python3 perf/pgo_training.py DIRECTORY
+"""The training load of a profile-guided build. To try it with any build: perf/compare pgo-training DIRECTORY
 
 The compiler optimises code for size if the training never runs it, so add new hot paths here. Clusters, PostgreSQL,
 JWTs, recorded traces and stalled consumers are not trained. Use them to check for overfitting.
@@ -9,12 +9,10 @@ import secrets
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import ENVIRONMENT, prepare_process
+from harness.servers import ENVIRONMENT, certificate, relay_server
 
 TIMEOUT_S = 120
 # aep-load's statuses for "passed" and "too slow". An instrumented build may be slow, but must deliver every event.
@@ -55,34 +53,11 @@ STAGES = [
 ]
 
 
-def create_credentials(directory: Path) -> tuple[dict[str, str], dict[str, str]]:
+def create_credentials(directory: str) -> tuple[dict[str, str], dict[str, str]]:
     """Create a certificate and a token. Return the environment variables for the relay and for aep-load."""
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 1 -subj /CN=localhost "
-        "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE -keyout key.pem -out cert.pem"
-    )
-    subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
     token = {"AEP_TOKEN": secrets.token_hex(32)}
-    certificate = f"{directory}/cert.pem"
-    relay = token | {"AEP_TLS_CERT": certificate, "AEP_TLS_KEY": f"{directory}/key.pem"}
-    return relay, token | {"AEP_TLS_CA": certificate}
-
-
-@contextmanager
-def running_relay(binary: Path, flags: str, environment: dict[str, str]) -> Iterator[str]:
-    """Yield a new relay's URL. Afterwards shut the relay down gracefully, because a killed process writes no profile."""
-    command = [str(binary), "--host=127.0.0.1", "--port=0", "--log=error", "--drain-time=60", *flags.split()]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as relay:
-        try:
-            startup_message = relay.stdout.readline().split() if relay.stdout else []
-            if not startup_message:
-                sys.exit("training failed: the relay did not start")
-            yield startup_message[2]
-            relay.terminate()
-            if status := relay.wait(TIMEOUT_S):
-                sys.exit(f"training failed: the relay exited with status {status}")
-        finally:
-            relay.kill()
+    tls = certificate(directory)
+    return token | tls, token | {"AEP_TLS_CA": tls["AEP_TLS_CERT"]}
 
 
 def run_load(binary: Path, load: str, url: str, environment: dict[str, str]) -> None:
@@ -100,25 +75,23 @@ def train(binaries: Path, profiles: Path) -> None:
     """Run every stage. Instrumented binaries write relay-*.profraw and load-*.profraw to `profiles`."""
     for stage in STAGES:
         with tempfile.TemporaryDirectory(prefix="aep-training-") as directory:
-            relay, client = create_credentials(Path(directory)) if stage.secure else ({}, {})
+            relay, client = create_credentials(directory) if stage.secure else ({}, {})
             relay["LLVM_PROFILE_FILE"] = str(relay_profile(profiles, stage))
             # With %m, all runs of a program add to one file.
             client["LLVM_PROFILE_FILE"] = str(profiles / "load-%m.profraw")
             shared = ENVIRONMENT | {"AEP_DATA_DIR": f"{directory}/data"}
-            with running_relay(binaries / "aep-relay", stage.flags, shared | relay) as url:
+            flags = ["--host=127.0.0.1", "--drain-time=60", *stage.flags.split()]
+            with relay_server(binaries / "aep-relay", *flags, env=shared | relay) as server:
                 for load in stage.loads:
                     print(f"training ({stage.name}): aep-load {load}", flush=True)
-                    run_load(binaries / "aep-load", load, url, shared | client)
+                    run_load(binaries / "aep-load", load, server.url, shared | client)
+                # A killed process writes no profile.
+                server.shut_down()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path, help="the directory that contains aep-relay and aep-load")
     binaries = parser.parse_args().directory.resolve()
-    prepare_process()
     with tempfile.TemporaryDirectory() as profiles:
         train(binaries, Path(profiles))
-
-
-if __name__ == "__main__":
-    main()

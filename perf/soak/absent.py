@@ -7,9 +7,9 @@ import ssl
 import struct
 from contextlib import ExitStack
 
-from grants import read_until
-from soak_client import TIMEOUT, TLS_NAME, Client, Json, expect, hello, request_head, target
-from soak_load import Load, event
+from benchmarks.grants import read_until
+from soak.client import TIMEOUT, TLS_NAME, Client, Json, expect, hello, request_head, target
+from soak.load import Load, event
 from websockets.frames import Frame, Opcode
 from websockets.utils import generate_key
 

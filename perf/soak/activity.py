@@ -5,8 +5,8 @@ import json
 import random
 from contextlib import AsyncExitStack
 
-from soak_client import BINDINGS, TIMEOUT, Json, Response, WebSocket, expect, hello, receive_type, target
-from soak_load import Load, event
+from soak.client import BINDINGS, TIMEOUT, Json, Response, WebSocket, expect, hello, receive_type, target
+from soak.load import Load, event
 
 AGENT = "coder"
 EVENTS_PER_SESSION = 8

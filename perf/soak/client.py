@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Self
 from urllib.parse import urlencode
 
-from soak_network import PEERS_ADDRESS
-from soak_relay import ADMIN_PORT, PORT
+from soak.network import PEERS_ADDRESS
+from soak.relay import ADMIN_PORT, PORT
 from websockets.asyncio.client import ClientConnection, connect
 
 Json = dict[str, Any]

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from soak_client import TIMEOUT, Client, Json
-from soak_network import Network
-from soak_relay import Deployment
+from soak.client import TIMEOUT, Client, Json
+from soak.network import Network
+from soak.relay import Deployment
 
 
 def event(agent: str, session: str, seq: int | None, kind: str, size: int) -> Json:

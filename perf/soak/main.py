@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Soaks a relay that has every feature on, and checks its resident and kernel memory.
 
 Sessions, filters, tokens and peers keep changing. Every two minutes, a wave of consumers stalls or vanishes without a
@@ -8,7 +7,7 @@ anything, or if a feature gets no traffic. A run of under eight minutes is too s
 Needs Linux, root, iproute2, openssl and the packages in .ci/requirements.txt. All traffic stays in two private network
 namespaces, so several soaks can run at once.
 
-    python3 perf/soak.py target/release/aep-relay --duration 2400
+    perf/compare soak target/release/aep-relay --duration 2400
 """
 
 import argparse
@@ -25,15 +24,13 @@ from dataclasses import asdict, fields
 from functools import partial
 from pathlib import Path
 
-import soak_activity as activity
-import soak_report as report
-import soak_services as services
-from cluster import Server, nats_server, prepare_process
-from soak_absent import absent_wave
-from soak_client import BINDINGS
-from soak_load import Load
-from soak_network import PEERS_ADDRESS, RELAY_ADDRESS, private_network
-from soak_relay import Deployment
+from harness.servers import Server, nats_server
+from soak import activity, report, services
+from soak.absent import absent_wave
+from soak.client import BINDINGS
+from soak.load import Load
+from soak.network import PEERS_ADDRESS, RELAY_ADDRESS, private_network
+from soak.relay import Deployment
 
 MIB = 1 << 20
 SAMPLE_SECONDS = 2
@@ -175,7 +172,6 @@ def write_samples(path: Path, samples: list[report.Sample]) -> None:
 
 def main() -> None:
     options = parse_options()
-    prepare_process()
     directory = Path(tempfile.mkdtemp(prefix="aep-soak-"))
     print(f"The relay's log and data are in {directory}, which is kept if the soak fails.\n", flush=True)
     samples: list[report.Sample] = []
@@ -196,7 +192,3 @@ def main() -> None:
         sys.exit("\n".join(f"FAILED: {failure}" for failure in failures))
     shutil.rmtree(directory)
     print("The soak passed.")
-
-
-if __name__ == "__main__":
-    main()

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from failover import output
+from harness.servers import output
 
 RELAY_ADDRESS = "10.66.0.1"
 PEERS_ADDRESS = "10.66.0.2"

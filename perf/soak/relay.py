@@ -1,16 +1,13 @@
 """The soak's relays: their configuration, credentials and processes."""
 
 import secrets
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import jwt
-from cluster import ENVIRONMENT, Server
-from compression import certificate
+from harness.servers import Server, await_relay, certificate, running
 
 PORT = 8787
 ADMIN_PORT = 8788
@@ -97,16 +94,8 @@ class Deployment:
         home = self.directory / host
         home.mkdir()
         command = [*command, f"--config={self.directory}/relay.toml", f"--host={host}", f"--admin={host}:{ADMIN_PORT}"]
-        with (
-            (home / "log").open("w") as log,
-            subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, cwd=home, env=ENVIRONMENT) as process,
-        ):
-            try:
-                if not process.stdout or not process.stdout.readline():
-                    sys.exit(f"the relay did not start:\n{(home / 'log').read_text()}")
-                yield Server(f"https://{host}:{PORT}", process.pid)
-                process.terminate()
-                if status := process.wait(60):
-                    sys.exit(f"the relay exited with status {status}")
-            finally:
-                process.kill()
+        log = home / "log"
+        with log.open("w") as file, running(*command, stderr=file, cwd=home) as process:
+            server = await_relay(process, log)
+            yield server
+            server.shut_down()

@@ -4,8 +4,8 @@ import json
 import random
 import uuid
 
-from soak_client import Client, Json, expect, receive_type, target
-from soak_load import Load
+from soak.client import Client, Json, expect, receive_type, target
+from soak.load import Load
 
 # Enough tasks per worker to fill the session logs and the database cache in the first quarter of a 20-minute run.
 TASKS = 60

@@ -1,0 +1,1 @@
+"""The profile-guided build: `perf/compare pgo`."""
