@@ -11,13 +11,13 @@ build_release() {
 # Fails if admission or delivery takes more instructions than perf/results/instructions.json allows.
 instruction_counts() {
     steps build_release
-    timeout 1200 perf/instructions
+    timeout 1200 perf/compare instructions
 }
 
 # Runs every feature and one wave of vanishing consumers, and checks the relay's resident and kernel memory.
 soak() {
     steps python build_release
-    timeout 300 "$AEP_PYTHON" perf/soak.py target/release/aep-relay --duration 40
+    timeout 300 "$AEP_PYTHON" perf/compare soak target/release/aep-relay --duration 40
 }
 
 # Checks the generated deployment files with the programs that read them.

@@ -1,4 +1,4 @@
-//! The baseline for `perf/cluster.py`: a bare `async-nats` client that stores records in JetStream and reads them back.
+//! The baseline for `perf/compare cluster`: a bare `async-nats` client that writes and reads JetStream records.
 
 #![allow(clippy::print_stdout, reason = "the figures are the output")]
 

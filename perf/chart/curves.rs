@@ -1,4 +1,4 @@
-//! Draws the results of `perf/latency.py`: p99 latency against load, with one panel per workload and one line per server.
+//! Draws the results of `perf/compare latency`: p99 latency against load, with a panel per workload and a line per server.
 
 use plotters::prelude::*;
 use serde::Deserialize;

@@ -1,7 +1,7 @@
 //! `aep-chart`: draws `results/compare.json` as an SVG of server CPU per delivery, relative to the baseline server.
 //!
 //! Each fan-out scenario gets a chart with its own linear axis from zero to its slowest server. A bar shows the median
-//! ratio over the rounds, and its whisker the minimum and maximum. The results of `perf/latency.py` are drawn by
+//! ratio over the rounds, and its whisker the minimum and maximum. The results of `perf/compare latency` are drawn by
 //! [`curves`] instead.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "in a test a panic is the report"))]
@@ -25,11 +25,11 @@ use serde_json::Value;
 use palette::{BACKGROUND, FAINT, GRID, MAIN, OTHER, TEXT};
 use plot::DrawResult;
 
-/// Draw the results of `perf/compare` or `perf/latency.py` as an SVG chart.
+/// Draw the results of `perf/compare` or `perf/compare latency` as an SVG chart.
 #[derive(Debug, Parser)]
 #[command(name = "aep-chart", after_help = "Example:\n  aep-chart results/compare.json chart.svg")]
 struct Arguments {
-    /// JSON results written by `perf/compare` or `perf/latency.py`
+    /// JSON results written by `perf/compare` or `perf/compare latency`
     #[arg(default_value = "perf/results/compare.json")]
     from: PathBuf,
     /// SVG file to write
