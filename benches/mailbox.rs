@@ -17,7 +17,7 @@
     missing_docs,
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "a bench tells, and may stop at what cannot be"
+    reason = "a benchmark prints its results, and may panic on a broken invariant"
 )]
 
 use std::borrow::Cow;

@@ -168,16 +168,16 @@ impl Mail for DeviceMail {
 /// The messages of [`DeviceMail`] that wait in a core's queue of output for its connections.
 #[derive(Debug)]
 pub(super) enum DeviceOutput {
-    Tell(ConnId, SocketCommand),
-    TellAll(UserId, Option<Address>, Arc<Vec<u8>>),
+    Command(ConnId, SocketCommand),
+    Broadcast(UserId, Option<Address>, Arc<Vec<u8>>),
     Respond(ConnId, Box<Response>),
 }
 
 impl Mail for DeviceOutput {
     fn weight(&self) -> usize {
         match self {
-            Self::Tell(_, command) => command.weight(),
-            Self::TellAll(_, _, text) => text.len(),
+            Self::Command(_, command) => command.weight(),
+            Self::Broadcast(_, _, text) => text.len(),
             Self::Respond(..) => 0,
         }
     }

@@ -216,7 +216,7 @@ impl Devices {
                 let (owner, mut context) = self.owner_and_context(out);
                 owner.start_request(&mut context, *request);
             }
-            DeviceMail::Accounts(told) => match *told {
+            DeviceMail::Accounts(message) => match *message {
                 AccountsMessage::Answer(_, token, answer) => {
                     if let Some(pending) = self.questions.take_pending(token) {
                         self.on_query_result(out, pending, answer);
@@ -232,9 +232,9 @@ impl Devices {
                     self.outgoing.push_back((to.core, DeviceMail::Respond(to.conn, response)));
                 }
             }
-            DeviceMail::Tell(conn, command) => self.inflow.push(from, DeviceOutput::Tell(conn, command)),
+            DeviceMail::Tell(conn, command) => self.inflow.push(from, DeviceOutput::Command(conn, command)),
             DeviceMail::TellAll(user, except, text) => {
-                self.inflow.push(from, DeviceOutput::TellAll(user, except, text))
+                self.inflow.push(from, DeviceOutput::Broadcast(user, except, text))
             }
             DeviceMail::Respond(conn, response) => self.inflow.push(from, DeviceOutput::Respond(conn, response)),
         }
@@ -245,15 +245,15 @@ impl Devices {
         while let Some((_, output, slice)) = self.inflow.take() {
             slice.spend(1);
             match output {
-                DeviceOutput::Tell(conn, command) => {
+                DeviceOutput::Command(conn, command) => {
                     let bytes = command.weight();
                     self.sockets.apply_command(out, conn, command);
                     self.inflow.record_processed(bytes);
                 }
-                DeviceOutput::TellAll(user, except, text) => {
+                DeviceOutput::Broadcast(user, except, text) => {
                     let except = except.filter(|except| except.core == self.core).map(|except| except.conn);
-                    let told = self.sockets.broadcast(out, user, except, &text);
-                    slice.spend(told);
+                    let recipients = self.sockets.broadcast(out, user, except, &text);
+                    slice.spend(recipients);
                     self.inflow.record_processed(text.len());
                 }
                 DeviceOutput::Respond(conn, response) => self.respond(out, conn, *response),

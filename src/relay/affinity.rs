@@ -28,7 +28,7 @@ use crate::relay::websocket::hello::{Hello, WebSocketClient};
 
 /// The relay's state for a WebSocket that is on its way to another core.
 struct MovedWebSocketClient {
-    party: WebSocketClient,
+    client: WebSocketClient,
     principal: Option<Arc<Principal>>,
 }
 
@@ -68,38 +68,38 @@ impl Relay {
 
     /// Returns the home of a reconnecting client that had claimed exactly one session.
     pub(super) fn home_core_for_reconnect(&self, hello: &Hello) -> Option<SessionHome> {
-        let client = hello.client_tag().filter(|_| self.affinity.is_enabled)?;
-        Some(self.shared.owners.session_home(self.shared.counts.lapsed_claims.sole_claimed_session(client)?))
+        let tag = hello.client_tag().filter(|_| self.affinity.is_enabled)?;
+        Some(self.shared.owners.session_home(self.shared.counts.lapsed_claims.sole_claimed_session(tag)?))
     }
 
     /// Forgets a connection that leaves this core, and returns its state.
     pub(super) fn detach_connection(&mut self, out: &mut dyn Outbox, conn: ConnId) -> MovedState {
         let principal = self.principals.remove(conn);
         // An HTTP request is checked again on the other core, so it takes nothing along.
-        let Some(party) = self.parties.remove_for_migration(conn) else { return Box::new(()) };
-        self.reader.remove_consumer(out, &mut self.sent, conn);
-        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) {
-            self.shared.counts.lapsed_claims.record_disconnect(client, (self.core, conn));
+        let Some(client) = self.clients.remove_for_migration(conn) else { return Box::new(()) };
+        self.fanout.remove_consumer(out, &mut self.sent, conn);
+        if let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) {
+            self.shared.counts.lapsed_claims.record_disconnect(tag, (self.core, conn));
         }
-        Box::new(MovedWebSocketClient { party, principal })
+        Box::new(MovedWebSocketClient { client, principal })
     }
 
     /// Takes over a connection from another core.
     pub(super) fn adopt_connection(&mut self, out: &dyn Outbox, conn: ConnId, state: MovedState) {
         let Ok(moved) = state.downcast::<MovedWebSocketClient>() else { return };
-        let MovedWebSocketClient { party, principal } = *moved;
+        let MovedWebSocketClient { client, principal } = *moved;
         if let Some(principal) = principal {
             self.principals.insert(conn, principal);
         }
-        if party.hello.is_some() {
-            self.reader.add_consumer(conn, Binding::WebSocket);
+        if client.hello.is_some() {
+            self.fanout.add_consumer(conn, Binding::WebSocket);
         }
         // The client's previous connection may have ended in the meantime.
         let lapsed = &self.shared.counts.lapsed_claims;
         let now_ms = unix_millis(out.time_of_day());
-        let client = party.hello.as_ref().and_then(|hello| hello.client_tag());
-        let sessions = client.map(|client| lapsed.record_move(client, (self.core, conn), now_ms));
-        self.parties.add_migrated(conn, party);
+        let tag = client.hello.as_ref().and_then(|hello| hello.client_tag());
+        let sessions = tag.map(|tag| lapsed.record_move(tag, (self.core, conn), now_ms));
+        self.clients.add_migrated(conn, client);
         self.restore_claims(conn, sessions.unwrap_or_default());
     }
 }

@@ -116,8 +116,8 @@ pub struct Relay {
     session_cap: SessionCap,
     owner: Owner,
     inflow: InboundQueue<RelayMail>,
-    reader: Fanout,
-    parties: WebSocketClients,
+    fanout: Fanout,
+    clients: WebSocketClients,
     windows: ReplyWindows,
     /// The principal of each connection whose latest request had a scoped token.
     principals: ConnMap<Arc<Principal>>,
@@ -162,8 +162,8 @@ impl Relay {
             session_cap: SessionCap::default(),
             owner: Owner::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
             inflow: InboundQueue::new(pace),
-            reader: Fanout::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
-            parties: WebSocketClients::new(Arc::clone(&shared), Arc::clone(&metrics)),
+            fanout: Fanout::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
+            clients: WebSocketClients::new(Arc::clone(&shared), Arc::clone(&metrics)),
             windows: ReplyWindows::default(),
             lists: ConnectionLists::new(Arc::clone(&shared)),
             histories: HistoryRequests::default(),
@@ -187,8 +187,8 @@ impl Relay {
 
     fn set_shared(&mut self, shared: Arc<Shared>) {
         self.owner.reload(&shared);
-        self.reader.reload(&shared);
-        self.parties.reload(&shared);
+        self.fanout.reload(&shared);
+        self.clients.reload(&shared);
         self.lists.reload(&shared);
         self.shared = shared;
     }
@@ -249,7 +249,7 @@ impl Relay {
             ActivityEndpoint::Stream => {
                 match endpoints::build_subscription(
                     &self.shared,
-                    self.reader.consumers(),
+                    self.fanout.consumers(),
                     conn,
                     out.out().now(),
                     request,
@@ -266,7 +266,7 @@ impl Relay {
                         Verdict::Defer
                     }
                     Ok(spec) => {
-                        self.reader
+                        self.fanout
                             .add_consumer(conn, Binding::Stream(StreamFraming::for_version(request.head.version)));
                         self.subscribe(out.outbox(), conn, spec);
                         Verdict::Later
@@ -279,7 +279,7 @@ impl Relay {
             }
             ActivityEndpoint::Socket => match endpoints::upgrade_to_websocket(&self.websocket_rules, request) {
                 Ok(upgrade) => {
-                    self.parties.add(conn, out.out().time_of_day());
+                    self.clients.add(conn, out.out().time_of_day());
                     let hello_due = out.out().now().after(self.shared.limits.hello_time);
                     out.outbox().arm(conn, hello_due);
                     Verdict::Upgrade(upgrade)
@@ -332,15 +332,15 @@ impl Relay {
         // Commands follow the events, because an event may make the claim that routes a command.
         self.sent.append(&mut self.commands);
         let subscriptions =
-            |conn| self.reader.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subscriptions().len());
-        self.lists.advance(&mut self.sent, &self.parties, &subscriptions);
+            |conn| self.fanout.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subscriptions().len());
+        self.lists.advance(&mut self.sent, &self.clients, &subscriptions);
         if self.histories.can_start() {
             self.histories.start(out.outbox(), &mut self.sent, &self.shared.owners, self.owner.timeline());
         }
         self.send_outgoing(out);
     }
 
-    /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's reader.
+    /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's fan-out.
     fn run_owner(&mut self, out: &mut dyn Post<RelayMail>) {
         let now = out.out().now();
         if !self.inflow.has_processed_large_item() {
@@ -356,19 +356,19 @@ impl Relay {
 
     /// Queues the classes' pending frames, and then the heartbeats, whose cursors must not overtake those frames.
     fn flush_consumers(&mut self, out: &mut dyn Post<RelayMail>) {
-        self.reader.flush_classes(out.outbox());
-        self.reader.send_heartbeats(out.outbox(), &mut self.sent);
+        self.fanout.flush_classes(out.outbox());
+        self.fanout.send_heartbeats(out.outbox(), &mut self.sent);
     }
 
     /// Withdraws the claims of disconnected clients, and enforces the session limit.
     fn end_claims_and_evict(&mut self, out: &mut dyn Post<RelayMail>) {
-        while let Some(conn) = self.reader.take_disconnected() {
+        while let Some(conn) = self.fanout.take_disconnected() {
             self.on_client_disconnected(out.out(), conn);
-            self.parties.on_disconnecting(conn);
+            self.clients.on_disconnecting(conn);
         }
         // A withdrawal must not overtake the event that made the claim.
         self.flush_websocket_events(out);
-        self.parties.withdraw_scheduled_claims(&mut self.sent);
+        self.clients.withdraw_scheduled_claims(&mut self.sent);
         self.enforce_session_limit(out);
         if self.owner.has_evictions_to_report() {
             self.report_active_evictions(out.outbox());
@@ -388,7 +388,7 @@ impl Relay {
     fn can_continue(&self, out: &dyn Post<RelayMail>) -> bool {
         let has_input = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_posts_to_parse();
         let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start();
-        if has_input || has_work || self.lists.has_work() || !self.parties.is_idle() {
+        if has_input || has_work || self.lists.has_work() || !self.clients.is_idle() {
             return true;
         }
         // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
@@ -442,13 +442,13 @@ impl Protocol for Relay {
     }
 
     fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool) {
-        if let Some(party) = self.parties.get(conn) {
-            party.describe(members);
+        if let Some(client) = self.clients.get(conn) {
+            client.describe(members);
         }
-        if let Some(consumer) = self.reader.subscriptions().consumer(conn) {
+        if let Some(consumer) = self.fanout.subscriptions().consumer(conn) {
             members.number("subscriptions", consumer.subscriptions().len() as u64);
             if in_full {
-                members.raw("subscribed", &describe::subscriptions_json(self.reader.consumers(), conn));
+                members.raw("subscribed", &describe::subscriptions_json(self.fanout.consumers(), conn));
             }
         }
     }
@@ -462,11 +462,11 @@ impl Protocol for Relay {
     }
 
     fn dismiss(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        self.reader.close_gracefully(out.outbox(), conn);
+        self.fanout.close_gracefully(out.outbox(), conn);
     }
 
     fn on_token_lapse(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, lapse: TokenLapse) {
-        self.reader.close_for_lapsed_token(out.outbox(), conn, lapse);
+        self.fanout.close_for_lapsed_token(out.outbox(), conn, lapse);
     }
 
     fn group(&self) -> Group {
@@ -476,7 +476,7 @@ impl Protocol for Relay {
     fn next_deadline(&self) -> Option<Deadline> {
         let earlier =
             |one: Option<Deadline>, other| one.zip(other).map(|(one, other)| one.min(other)).or(one).or(other);
-        let own = earlier(self.allowances.retry_deadline(), self.reader.next_deadline());
+        let own = earlier(self.allowances.retry_deadline(), self.fanout.next_deadline());
         let own = earlier(own, self.owner.question_maintenance_deadline());
         self.cluster.as_ref().map_or(own, |cluster| earlier(own, cluster.next_deadline()))
     }
@@ -505,7 +505,7 @@ impl Protocol for Relay {
     }
 
     fn on_alarm(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        if self.parties.get(conn).is_some_and(|party| party.hello.is_none()) {
+        if self.clients.get(conn).is_some_and(|client| client.hello.is_none()) {
             message_handling::reject_hello(out.outbox(), conn, message_handling::HELLO_TIMEOUT);
         } else {
             self.deferred.extend(self.throttled.remove(&conn));
@@ -514,20 +514,20 @@ impl Protocol for Relay {
     }
 
     fn on_drained(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        self.reader.on_write_queue_drained(out.outbox(), &mut self.sent, conn);
+        self.fanout.on_write_queue_drained(out.outbox(), &mut self.sent, conn);
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        self.reader.disconnect_slow(out.outbox(), conn);
+        self.fanout.disconnect_slow(out.outbox(), conn);
     }
 
     fn on_gone(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, _ending: Ending) {
         self.lists.cancel_request(conn);
         self.histories.remove_connection(conn);
-        self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
+        self.fanout.remove_consumer(out.outbox(), &mut self.sent, conn);
         self.on_client_disconnected(out.out(), conn);
         self.announce_disconnect(conn);
-        self.parties.on_closed(conn);
+        self.clients.on_closed(conn);
         self.windows.remove(conn);
         if self.throttled.remove(&conn).is_some() {
             self.report_dropped_throttled_event(conn);
@@ -548,7 +548,7 @@ impl Protocol for Relay {
 
     fn on_drain(&mut self, out: &mut dyn Post<RelayMail>) {
         self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
-        self.reader.on_drain(out.outbox(), &mut self.sent);
+        self.fanout.on_drain(out.outbox(), &mut self.sent);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_drain();
         }
@@ -581,10 +581,10 @@ impl Protocol for Relay {
     }
 
     fn who(&self, conn: ConnId) -> ClientIdentity {
-        let hello = self.parties.get(conn).and_then(|party| party.hello.as_ref());
+        let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
         ClientIdentity {
             agent: hello.and_then(|hello| hello.agent_excerpt()),
-            filter: describe::first_filter_excerpt(self.reader.consumers(), conn),
+            filter: describe::first_filter_excerpt(self.fanout.consumers(), conn),
         }
     }
 
@@ -596,8 +596,8 @@ impl Protocol for Relay {
             && self.lists.is_idle()
             && self.histories.is_idle()
             && self.erasures == 0
-            && self.reader.is_idle()
-            && self.parties.is_idle()
+            && self.fanout.is_idle()
+            && self.clients.is_idle()
             && self.deferred.is_empty()
             && self.throttled.is_empty()
             && self.sent.is_empty()
@@ -611,10 +611,10 @@ impl Protocol for Relay {
 
     /// Closes streams and WebSockets for shutdown, a limited number per call.
     fn on_goodbye(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
-        if self.reader.close_for_shutdown(out.outbox()) == Work::Left {
+        if self.fanout.close_for_shutdown(out.outbox()) == Work::Left {
             return Work::Left;
         }
-        for (conn, _) in self.parties.all().iter().filter(|(_, party)| party.hello.is_none()) {
+        for (conn, _) in self.clients.all().iter().filter(|(_, client)| client.hello.is_none()) {
             let close = WebSocketClose { code: CloseCode::GOING_AWAY.value(), reason: REASON_SHUTDOWN };
             out.outbox().close_websocket(conn, close);
         }
@@ -626,7 +626,7 @@ impl Protocol for Relay {
 impl Relay {
     fn check_invariants(&self) {
         self.owner.check_invariants();
-        self.reader.check_invariants();
+        self.fanout.check_invariants();
     }
 
     fn check_empty(&self) {
@@ -635,10 +635,10 @@ impl Relay {
             self.shared.has_no_reserved_bytes(),
             "subscriptions or claims are still counted after all clients left"
         );
-        assert!(self.parties.all().is_empty() && self.parked.is_empty(), "connections remain after all clients left");
+        assert!(self.clients.all().is_empty() && self.parked.is_empty(), "connections remain after all clients left");
         self.windows.check_empty();
         self.owner.check_empty();
-        self.reader.check_empty();
+        self.fanout.check_empty();
     }
 }
 

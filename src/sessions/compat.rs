@@ -373,8 +373,8 @@ impl SessionEnding {
         self.set_waiting_post(post, index, event);
     }
 
-    pub fn go_on(&mut self, desk: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
-        self.advance(desk, at, left)
+    pub fn go_on(&mut self, state: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
+        self.advance(state, at, left)
     }
 
     #[must_use]
@@ -389,12 +389,12 @@ impl SessionEnding {
 }
 
 impl Subscribers {
-    pub fn enter(&mut self, book: &SessionTable, of: SubscriptionRef) {
-        self.insert(book, of);
+    pub fn enter(&mut self, table: &SessionTable, of: SubscriptionRef) {
+        self.insert(table, of);
     }
 
-    pub fn leave(&mut self, book: &SessionTable, of: SubscriptionRef) {
-        self.remove(book, of);
+    pub fn leave(&mut self, table: &SessionTable, of: SubscriptionRef) {
+        self.remove(table, of);
     }
 }
 

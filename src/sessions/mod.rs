@@ -371,9 +371,9 @@ impl Protocol for Sessions {
 
     fn on_reload(&mut self, limits: &Limits, _control: bool) {
         self.shared = Arc::new(self.shared.reloaded(limits));
-        let desk = self.owner.state_mut();
-        desk.shared = Arc::clone(&self.shared);
-        desk.book.reload(&self.shared);
+        let state = self.owner.state_mut();
+        state.shared = Arc::clone(&self.shared);
+        state.book.reload(&self.shared);
     }
 
     fn on_turn(&mut self, out: &mut dyn Post<SessionMail>) -> Work {

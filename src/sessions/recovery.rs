@@ -58,8 +58,8 @@ pub(crate) fn recover_with_state<E>(
     let core_of = |name: &str| usize::from(shared.owners.owner_of(name.as_bytes()).0);
     for row in state.ended {
         let end = if row.is_closed { SessionEnd::Closed } else { SessionEnd::Left };
-        let book = &mut cores[core_of(&row.name)].owner.state_mut().book;
-        book.record_ended_session(
+        let table = &mut cores[core_of(&row.name)].owner.state_mut().book;
+        table.record_ended_session(
             row.name.into(),
             None,
             end,
@@ -141,11 +141,11 @@ pub(crate) fn recover_with_state<E>(
 }
 
 /// Stores each session's exact next sequence and state, when the process stops and no more events can arrive.
-pub(super) fn save_positions(desk: &mut OwnerState) {
-    let alive: Vec<_> = desk.book.iter().filter(|(_, session)| !session.has_ended()).map(|(of, _)| of).collect();
+pub(super) fn save_positions(owner_state: &mut OwnerState) {
+    let alive: Vec<_> = owner_state.book.iter().filter(|(_, session)| !session.has_ended()).map(|(of, _)| of).collect();
     for of in alive {
         // This may be called again while other protocols are still closing their connections.
-        let Some(session) = desk.book.get_mut(of).filter(|one| one.reserved != one.log.next()) else { continue };
+        let Some(session) = owner_state.book.get_mut(of).filter(|one| one.reserved != one.log.next()) else { continue };
         session.reserved = session.log.next();
         let reached = session.subscriptions.iter().map(|(&subscription, known)| Edit::Reach {
             session: session.incarnation,
@@ -155,9 +155,9 @@ pub(super) fn save_positions(desk: &mut OwnerState) {
         rows::session_and_state_edits(session)
             .into_iter()
             .chain(reached)
-            .for_each(|edit| desk.ledger.add_retried_edit(edit));
+            .for_each(|edit| owner_state.ledger.add_retried_edit(edit));
     }
-    desk.ledger.commit();
+    owner_state.ledger.commit();
 }
 
 /// Converts Unix milliseconds to the monotonic clock. A time in the past becomes `at.now`.
@@ -177,9 +177,9 @@ fn restore_session(
     if let Some(earlier) = owner.state_mut().book.find_exact(&wanted) {
         owner.expire_session(at, earlier, "the session was already closing or timing out before the relay restarted");
     }
-    let desk = owner.state_mut();
-    if let SessionLookup::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
-        restore_dormant(desk, other, unix_millis(at.time), at);
+    let owner_state = owner.state_mut();
+    if let SessionLookup::Open(other) = owner_state.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
+        restore_dormant(owner_state, other, unix_millis(at.time), at);
     }
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
@@ -188,30 +188,30 @@ fn restore_session(
     session.stage = if state.is_none_or(|state| state.is_ready) { SessionStage::Ready } else { SessionStage::Opened };
     session.reserved = row.sequence_reserved + SEQUENCES_RESERVED;
     session.replayable_since = row.replayable_since;
-    session.stays_until = at.now.after(desk.shared.limits.session_recovery_time);
-    desk.shared.recover_session();
-    let recovered = desk.book.insert(session);
+    session.stays_until = at.now.after(owner_state.shared.limits.session_recovery_time);
+    owner_state.shared.recover_session();
+    let recovered = owner_state.book.insert(session);
     match state.and_then(|state| state.dormant_since_ms) {
-        Some(since_ms) => restore_dormant(desk, recovered, since_ms, at),
-        None => lifecycle::announce_ready(desk, at, recovered),
+        Some(since_ms) => restore_dormant(owner_state, recovered, since_ms, at),
+        None => lifecycle::announce_ready(owner_state, at, recovered),
     }
     recovered
 }
 
 /// Makes a restored session dormant. No client could connect while the relay was down, so a session whose expiry has
 /// passed still gets the recovery time.
-fn restore_dormant(desk: &mut OwnerState, of: SessionRef, since_ms: u64, at: Moment) {
-    let limits = &desk.shared.limits;
+fn restore_dormant(owner_state: &mut OwnerState, of: SessionRef, since_ms: u64, at: Moment) {
+    let limits = &owner_state.shared.limits;
     let expires_at = match deadline_from_unix_ms(since_ms + whole_ms(limits.subscription_expiry), at) {
         passed if passed.is_due(at.now) => at.now.after(limits.session_recovery_time.min(limits.subscription_expiry)),
         later => later,
     };
-    desk.book.make_dormant(of, Dormancy { since_ms, expires_at });
+    owner_state.book.make_dormant(of, Dormancy { since_ms, expires_at });
 }
 
 /// Reserves a shared delivery for the named worker that held it, which may still be running it.
-fn restore_lease(desk: &mut OwnerState, of: SessionRef, row: &LeaseRow, at: Moment) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+fn restore_lease(owner_state: &mut OwnerState, of: SessionRef, row: &LeaseRow, at: Moment) {
+    let Some(session) = owner_state.book.get_mut(of) else { return };
     if session.deliveries.queues().options(row.subscription).is_some_and(|options| options.is_shared) {
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
         let worker = session.viewers.reserve_worker_id(&row.worker);
@@ -219,8 +219,8 @@ fn restore_lease(desk: &mut OwnerState, of: SessionRef, row: &LeaseRow, at: Mome
     }
 }
 
-fn restore_nack(desk: &mut OwnerState, of: SessionRef, row: RejectionRow, at: Moment) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+fn restore_nack(owner_state: &mut OwnerState, of: SessionRef, row: RejectionRow, at: Moment) {
+    let Some(session) = owner_state.book.get_mut(of) else { return };
     let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
     let Some(pending) = session.deliveries.remove(key) else { return };
     let nack = Nack { error: row.error.into(), retryable: row.retryable };
@@ -229,9 +229,9 @@ fn restore_nack(desk: &mut OwnerState, of: SessionRef, row: RejectionRow, at: Mo
         .track(key, pending.with_restored_nack(nack, unix_millis(at.time).saturating_sub(row.at_ms), at.now));
 }
 
-fn restore_subscription(desk: &mut OwnerState, of: SessionRef, row: SubscriptionRow, at: Moment) {
+fn restore_subscription(owner_state: &mut OwnerState, of: SessionRef, row: SubscriptionRow, at: Moment) {
     let filter = json::value_at(&row.filter, 0).and_then(|filter| SessionFilter::read(filter).ok());
-    let (Some(session), Some(filter)) = (desk.book.get_mut(of), filter) else { return };
+    let (Some(session), Some(filter)) = (owner_state.book.get_mut(of), filter) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let mode = DeliveryMode::from_wire_name(&row.mode).unwrap_or_default();
     session.deliveries.set_subscription_options(row.number, subscriptions::stored_options(&row.filter, mode), at.now);
@@ -247,11 +247,11 @@ fn restore_subscription(desk: &mut OwnerState, of: SessionRef, row: Subscription
     };
     session.subscription_bytes += subscription.bytes();
     session.subscriptions.insert(row.number, subscription);
-    desk.subscribers.insert(&desk.book, SubscriptionRef { session: of, number: row.number });
+    owner_state.subscribers.insert(&owner_state.book, SubscriptionRef { session: of, number: row.number });
 }
 
-fn restore_delivery(desk: &mut OwnerState, of: SessionRef, row: PendingRow, arrived_ms: u64, at: Moment) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+fn restore_delivery(owner_state: &mut OwnerState, of: SessionRef, row: PendingRow, arrived_ms: u64, at: Moment) {
+    let Some(session) = owner_state.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };
     subscription.last_sequence = subscription.last_sequence.max(row.sequence);
     let expires_at = row.expires_at_ms.map(|wall_ms| deadline_from_unix_ms(wall_ms, at));

@@ -70,7 +70,7 @@ pub struct Announcer {
     ids: IdMaker,
     reader: EventReader,
     /// Events that wait to be routed.
-    told: VecDeque<QueuedRelayEvent>,
+    queued: VecDeque<QueuedRelayEvent>,
 }
 
 /// An event from the relay that waits to be routed.
@@ -88,7 +88,7 @@ impl Announcer {
     /// Creates the announcer of `core`.
     #[must_use]
     pub fn new(core: CoreId) -> Self {
-        Self { ids: IdMaker::new(core), reader: EventReader::new(TypeRule::Standard), told: VecDeque::new() }
+        Self { ids: IdMaker::new(core), reader: EventReader::new(TypeRule::Standard), queued: VecDeque::new() }
     }
 
     /// Returns a new id with the prefix `kind`.
@@ -152,19 +152,19 @@ impl Announcer {
 
     /// Queues an event for routing.
     pub fn enqueue(&mut self, session: SessionRef, event: Arc<SessionEvent>, is_logged: bool) {
-        self.told.push_back(QueuedRelayEvent { session, event, is_logged });
+        self.queued.push_back(QueuedRelayEvent { session, event, is_logged });
     }
 
     /// Takes the oldest queued event.
     pub fn dequeue(&mut self) -> Option<QueuedRelayEvent> {
-        self.told.pop_front()
+        self.queued.pop_front()
     }
 
     /// Returns whether no event is queued.
     #[cfg(test)]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.told.is_empty()
+        self.queued.is_empty()
     }
 
     /// Parses an event that the relay built or has already accepted.

@@ -75,7 +75,7 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
                     "cannot read history from NATS, so the relay tells resuming consumers to reconnect: {error}"
                 );
                 for (_, read) in archive.waiting.drain(..).chain([job]) {
-                    archive.context.post(read.reader, RelayNotice::PageFailed(read.request.requester));
+                    archive.context.post(read.consumer_core, RelayNotice::PageFailed(read.request.requester));
                 }
             }
         } else {
@@ -176,7 +176,7 @@ impl StreamArchive {
     /// Answers a job without reading from NATS. Otherwise returns it, with the chunk that it needs next.
     fn try_serve_from_cache(&mut self, (owner, read): PageJob) -> Option<(PageJob, ChunkRequest)> {
         let context = &self.context;
-        let reader = read.reader;
+        let consumer_core = read.consumer_core;
         let cached = read.cached;
         let catalog = context.catalog();
         self.cache.drop_stale(&catalog);
@@ -192,16 +192,18 @@ impl StreamArchive {
             read_archive(&store, &context.shared, owner, &mut self.parser, read.request)
         };
         match (outcome, store.into_miss_reason()) {
-            (ReadOutcome::Page(page), _) => context.post(owner, RelayNotice::ArchivePage(reader, page)),
-            (ReadOutcome::Reconnect(requester), _) => context.post(reader, RelayNotice::PageFailed(requester)),
+            (ReadOutcome::Page(page), _) => context.post(owner, RelayNotice::ArchivePage(consumer_core, page)),
+            (ReadOutcome::Reconnect(requester), _) => context.post(consumer_core, RelayNotice::PageFailed(requester)),
             (ReadOutcome::Missed(request), Some(MissReason::Chunk(chunk))) => {
-                return Some(((owner, StreamPageRequest { reader, request, cached }), chunk));
+                return Some(((owner, StreamPageRequest { consumer_core, request, cached }), chunk));
             }
             (ReadOutcome::Missed(mut request), Some(MissReason::Memory(source))) => {
                 request.progress.source = source;
-                context.post(owner, ClusterMail::Returned(reader, Box::new(request)));
+                context.post(owner, ClusterMail::Returned(consumer_core, Box::new(request)));
             }
-            (ReadOutcome::Missed(request), None) => context.post(reader, RelayNotice::PageFailed(request.requester)),
+            (ReadOutcome::Missed(request), None) => {
+                context.post(consumer_core, RelayNotice::PageFailed(request.requester))
+            }
         }
         None
     }
@@ -214,5 +216,5 @@ fn send_partial_page(context: &ClusterContext, (owner, read): PageJob) {
         // The owner must describe its memory again.
         progress.source = PageSource::Any;
     }
-    context.post(owner, RelayNotice::ArchivePage(read.reader, Page::new(requester, Some(progress), memory)));
+    context.post(owner, RelayNotice::ArchivePage(read.consumer_core, Page::new(requester, Some(progress), memory)));
 }

@@ -113,6 +113,7 @@ impl ClusterNode {
         if let ReplayPhase::History(query) = &mut progress.phase {
             history::add_answerability(query, |session| self.view.claims.routing_error(session, RESPONSE));
         }
-        self.context.post(owner, RelayNotice::ArchivePage(read.reader, Page::new(requester, Some(progress), memory)));
+        self.context
+            .post(owner, RelayNotice::ArchivePage(read.consumer_core, Page::new(requester, Some(progress), memory)));
     }
 }

@@ -260,12 +260,12 @@ pub fn respond(kind: RequestKind, answer: &AccountQueryResult) -> Response {
 /// Converts the accounts thread's output to an inter-core message. Device lists are serialized here, on that thread,
 /// because a long one would block a core.
 #[must_use]
-pub fn to_device_mail(told: AccountsMessage) -> DeviceMail {
-    match told {
+pub fn to_device_mail(message: AccountsMessage) -> DeviceMail {
+    match message {
         AccountsMessage::Answer(_, token, AccountQueryResult::Devices(devices)) => {
             DeviceMail::Listed(token, Box::new(json_response(200, Vec::new(), encode_device_list(&devices))))
         }
-        told => DeviceMail::Accounts(Box::new(told)),
+        message => DeviceMail::Accounts(Box::new(message)),
     }
 }
 

@@ -19,11 +19,11 @@ fn project_directory_event(name: &str) -> Value {
 
 /// Returns the project directories that a device has received.
 fn received_directories(scenario: &mut DeviceScenario, at: SimConn) -> Vec<String> {
-    let told = scenario
+    let received = scenario
         .receive(at)
         .into_iter()
         .filter_map(|frame| frame["payload"]["projectDirectory"].as_str().map(str::to_owned));
-    told.collect()
+    received.collect()
 }
 
 /// Sends a project directory while the database is stalled.
@@ -180,12 +180,12 @@ fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
     let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
     let phones = [PHONE, OBSERVER].map(|phone| scenario.connect_to(DESKTOP, phone, None).0);
     phones.iter().for_each(|phone| scenario.take_lease(*phone));
-    let told = scenario.receive(desktop).pop().unwrap();
+    let received = scenario.receive(desktop).pop().unwrap();
     phones.iter().for_each(|phone| drop(scenario.receive(*phone)));
     // Together these updates exceed `waiting_bytes_max`.
     for revision in 1..=3 {
         let payload = json!({"appSessionId": "s", "threadId": null, "settlementEpoch": 0, "revision": revision,
-                             "authorizationGeneration": told["payload"]["authorizationGeneration"], "snapshot": "x".repeat(250)});
+                             "authorizationGeneration": received["payload"]["authorizationGeneration"], "snapshot": "x".repeat(250)});
         scenario
             .machine
             .socket(desktop)
@@ -206,11 +206,11 @@ fn flood_stalled_phone(scenario: &mut DeviceScenario) -> SimConn {
     let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     scenario.take_lease(phone);
-    let told = scenario.receive(desktop).pop().unwrap();
+    let received = scenario.receive(desktop).pop().unwrap();
     scenario.machine.socket(phone).unwrap().window = 0;
     for thread in 0..16 {
         let payload = json!({"appSessionId": "s", "threadId": thread.to_string(), "settlementEpoch": 0, "revision": 1,
-                             "authorizationGeneration": told["payload"]["authorizationGeneration"], "snapshot": "x".repeat(850)});
+                             "authorizationGeneration": received["payload"]["authorizationGeneration"], "snapshot": "x".repeat(850)});
         scenario.send(desktop, &event_frame("chat:timeline-updated", payload));
     }
     phone

@@ -670,10 +670,10 @@ mod tests {
 
     #[test]
     fn peer_idle_for_exactly_the_timeout_survives_a_tick() {
-        for (heard, passes) in [(20_000, true), (19_999, false)] {
+        for (active_at, passes) in [(20_000, true), (19_999, false)] {
             let mut ws = websocket_with_periodic_pings();
             let mut out = Vec::new();
-            ws.on_activity(Now(heard));
+            ws.on_activity(Now(active_at));
             let status = ws.on_deadline(Now(200_000), Now(0), true, &mut out);
             assert_eq!(status == LivenessResult::TooLong, !passes, "{status:?}");
         }

@@ -43,7 +43,7 @@ pub(in crate::engine) struct CoreResources {
     /// A graceful shutdown has begun, so every response closes its connection.
     pub(in crate::engine) draining: bool,
     /// The port is still open during the shutdown, so `Service::hears_late` decides which input is served.
-    pub(in crate::engine) hears_late: bool,
+    pub(in crate::engine) accepts_late_input: bool,
     pub(in crate::engine) log: ConnectionLog,
     /// Disconnected consumers that have not been logged yet.
     pub(in crate::engine) cuts: Vec<DisconnectRecord>,

@@ -120,7 +120,7 @@ impl Drain {
         let drain_time = resources.limits.drain_time;
         let work_time = resources.limits.drain_work_time();
         resources.draining = true;
-        resources.hears_late = work_time.is_some();
+        resources.accepts_late_input = work_time.is_some();
         host.call_service(|service, context| service.on_drain(context));
         let work_until = now.after(work_time.unwrap_or_default());
         let after_work = |time| Now(work_until.0).after(time);
@@ -146,7 +146,7 @@ impl Drain {
     pub(super) fn begin_sweep<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let now = host.now();
         let resources = &mut host.context_mut().resources;
-        resources.hears_late = false;
+        resources.accepts_late_input = false;
         let drain_time = resources.limits.drain_time;
         self.stage = DrainStage::Sweep(now.after(drain_time / 10));
         self.idle_until = Some(now.after(IDLE_TIME.min(drain_time / 2)));

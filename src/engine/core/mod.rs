@@ -119,7 +119,7 @@ impl<S: Service> Core<S> {
             spare: SpareBuffers::default(),
             opening: OpeningOrder::default(),
             draining: false,
-            hears_late: false,
+            accepts_late_input: false,
             log: ConnectionLog::new(is_watched),
             cuts: Vec::new(),
             next_wakeup: NextWakeup::default(),

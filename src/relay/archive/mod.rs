@@ -177,7 +177,7 @@ impl ArchiveWorker {
         for (owner, request) in waiting {
             match request {
                 ArchiveRequest::Write(batch) => batches.push((owner, batch)),
-                ArchiveRequest::Read(reader, request) => self.reads.push_back((owner, reader, request)),
+                ArchiveRequest::Read(consumer_core, request) => self.reads.push_back((owner, consumer_core, request)),
                 ArchiveRequest::Questions(more) => changes.extend(more),
                 ArchiveRequest::Erase(erasure) => {
                     self.write_batches(std::mem::take(&mut batches), now_ms, post);
@@ -200,8 +200,8 @@ impl ArchiveWorker {
         self.notify_owners_of_removal(post);
         self.shared.set_stored_sessions(self.database.session_count());
         for _ in 0..PAGES_PER_STEP {
-            let Some((owner, reader, request)) = self.reads.pop_front() else { break };
-            self.read_page(owner, reader, *request, now_ms, post);
+            let Some((owner, consumer_core, request)) = self.reads.pop_front() else { break };
+            self.read_page(owner, consumer_core, *request, now_ms, post);
         }
         let is_quiet = self.failed_ms.is_none() && now_ms.abs_diff(busy_ms) >= TICK_MS;
         if self.is_untidy && is_quiet && self.removal == RemovalStep::Idle {
@@ -303,7 +303,7 @@ impl ArchiveWorker {
     fn read_page(
         &mut self,
         owner: CoreId,
-        reader: CoreId,
+        consumer_core: CoreId,
         request: PageRequest,
         now_ms: u64,
         post: &mut ArchivePost<'_>,
@@ -322,7 +322,7 @@ impl ArchiveWorker {
             }
         }
         match page {
-            Ok(ReadOutcome::Page(page)) => return post(owner, RelayNotice::ArchivePage(reader, page).into()),
+            Ok(ReadOutcome::Page(page)) => return post(owner, RelayNotice::ArchivePage(consumer_core, page).into()),
             Ok(ReadOutcome::Missed(_) | ReadOutcome::Reconnect(_)) => {}
             Err(error) => {
                 self.metrics.history_read_errors.increment();
@@ -331,7 +331,7 @@ impl ArchiveWorker {
                 }
             }
         }
-        post(reader, RelayNotice::PageFailed(requester).into());
+        post(consumer_core, RelayNotice::PageFailed(requester).into());
     }
 
     #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The reader's state for the replay of a cursor subscription: which owners to read, and how far they have been read
+//! The fan-out's state for the replay of a cursor subscription: which owners to read, and how far they have been read
 //! (protocol §10).
 //!
 //! A replay begins with the subscription, or when a live subscription's write queue is full (a *catch-up*). Owners take

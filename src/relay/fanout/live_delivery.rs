@@ -124,7 +124,7 @@ impl LiveDelivery {
 
     /// If the event matches a class, adds it to the class's pending frames and adds the class's individual
     /// subscriptions to `hits`. Returns the number of subscriptions examined.
-    #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the reader's state")]
+    #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the fan-out's state")]
     fn match_class(
         &mut self,
         out: &mut dyn Outbox,

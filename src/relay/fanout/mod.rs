@@ -1,4 +1,4 @@
-//! The reader: registers this core's subscriptions with the owners and delivers events to them.
+//! The fan-out: registers this core's subscriptions with the owners and delivers events to them.
 //!
 //! This file starts and ends delivery, once [`registration`] has registered a subscription. [`consumers`] groups
 //! subscriptions into classes and fills their write queues, [`live_delivery`] delivers live events, and [`replay`] delivers

@@ -5,7 +5,7 @@
 //! gaps. The owner is sent a request only if its published status ([`OwnerStatus`]) cannot provide both, so streams
 //! with a known filter open and resume without waking other cores.
 //!
-//! Invariant: a subscription always sends a request to its own core. It is therefore confirmed from the reader's queue,
+//! Invariant: a subscription always sends a request to its own core. It is therefore confirmed from the fan-out's queue,
 //! between two batches of live events.
 //!
 //! [`OwnerStatus`]: crate::relay::shared::owner_status::OwnerStatus

@@ -1,4 +1,4 @@
-//! The reader's side of a replay: requests pages from one owner after another (protocol §3, §9; `relay/replay/`).
+//! The fan-out's side of a replay: requests pages from one owner after another (protocol §3, §9; `relay/replay/`).
 //!
 //! An owner's next page is requested when the write queue has drained and the connection's turn has come
 //! (`page_limiter.rs`). A connection's replays run one at a time, and skip events that another of its subscriptions
@@ -129,7 +129,7 @@ impl ReplayDelivery {
     }
 
     /// Queues a page's frames for its subscription. The owner's next page is requested once they have drained.
-    #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the reader's state")]
+    #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the fan-out's state")]
     pub fn on_page(
         &mut self,
         out: &mut dyn Outbox,

@@ -16,7 +16,7 @@ use crate::relay::owner::Owner;
 use crate::relay::{Relay, RelayMail};
 
 impl Relay {
-    /// Reports the bytes that wait for this core's owner and reader to the engine.
+    /// Reports the bytes that wait for this core's owner and fan-out to the engine.
     pub(in crate::relay) fn report_backlog(&self, out: &mut dyn Outbox) {
         out.tell_undone(
             ACTIVITY.group,
@@ -92,7 +92,7 @@ pub(in crate::relay) fn owner_capacity(out: &dyn Post<RelayMail>, owner: CoreId)
     out.ingest_room(owner, ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
 }
 
-/// Returns the backlog of the owner, plus `websocket_bytes` of unsent WebSocket events, and the backlog of the reader.
+/// Returns the backlog of the owner, plus `websocket_bytes` of unsent WebSocket events, and the backlog of the fan-out.
 fn measure_backlog(owner: &Owner, websocket_bytes: usize, inflow: &InboundQueue<RelayMail>) -> UnprocessedBytes {
     UnprocessedBytes { ingest: owner.unprocessed_bytes() + websocket_bytes, fanout: inflow.bytes() }
 }

@@ -97,7 +97,7 @@ pub(crate) enum CommandDeliveryResult {
 #[derive(Debug)]
 pub(crate) struct StreamPageRequest {
     /// The consumer's core.
-    pub reader: CoreId,
+    pub consumer_core: CoreId,
     pub request: PageRequest,
     pub cached: Option<CachedSession>,
 }

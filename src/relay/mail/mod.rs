@@ -7,7 +7,7 @@
 //! - The *ingest lane* carries [`OwnerInput`]: events, commands, registrations, page requests and ends of claims. One
 //!   connection's messages reach an owner in the order in which they were read.
 //! - The *fan-out lane* carries the rest of [`RelayMail`]: events, pages and acknowledgements. The switch from replay
-//!   to live delivery relies on its order. The reader skips events that arrive before an owner's last page, because the
+//!   to live delivery relies on its order. The fan-out skips events that arrive before an owner's last page, because the
 //!   replay includes them, and delivers all later ones.
 
 pub(crate) mod archive;
@@ -161,7 +161,7 @@ pub enum OwnerInput {
         /// The filter.
         interest: Arc<Filter>,
     },
-    /// A reader wants a page; answered by [`RelayMail::Page`].
+    /// A consumer's core wants a page; answered by [`RelayMail::Page`].
     ReadPage(Box<PageRequest>),
     /// A reconnected client has its claims on these sessions again, all of which belong to this owner.
     RestoreClaims(Box<Claimant>, Vec<Arc<str>>),
@@ -291,7 +291,7 @@ impl OwnerInput {
 }
 
 impl RelayMail {
-    /// Returns whether the message must wait in the reader's queue, to keep its order relative to events. Other
+    /// Returns whether the message must wait in the fan-out's queue, to keep its order relative to events. Other
     /// messages do not affect delivery order and are handled at once.
     #[must_use]
     pub fn is_for_fanout(&self) -> bool {

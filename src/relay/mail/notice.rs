@@ -36,7 +36,7 @@ pub enum RelayNotice {
 }
 
 impl RelayNotice {
-    /// Returns whether the notice must wait until the reader has delivered the events that arrived before it.
+    /// Returns whether the notice must wait until the fan-out has delivered the events that arrived before it.
     pub(super) const fn is_for_fanout(&self) -> bool {
         match self {
             Self::Arrival(_) | Self::Unstored(_) => true,

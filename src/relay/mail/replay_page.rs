@@ -95,7 +95,7 @@ pub enum PageItem {
     },
 }
 
-/// A batch of replayed events and notices, sent from an owner to a reader.
+/// A batch of replayed events and notices, sent from an owner to a consumer's core.
 #[derive(Debug)]
 pub struct Page {
     /// The recipient of the page.

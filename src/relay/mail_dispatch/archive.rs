@@ -30,11 +30,11 @@ impl Relay {
             return;
         }
         // A batch does not record its WebSockets, so every client with unconfirmed events must reconnect.
-        let parties = self.parties.all().iter();
+        let clients = self.clients.all().iter();
         let unconfirmed =
-            parties.filter(|(conn, party)| party.published || party.awaiting || self.windows.has_pending(*conn));
+            clients.filter(|(conn, client)| client.published || client.awaiting || self.windows.has_pending(*conn));
         let conns: Vec<ConnId> = unconfirmed.map(|(conn, _)| conn).collect();
-        self.reader.flush_classes(out);
-        conns.into_iter().for_each(|conn| self.reader.close_gracefully(out, conn));
+        self.fanout.flush_classes(out);
+        conns.into_iter().for_each(|conn| self.fanout.close_gracefully(out, conn));
     }
 }

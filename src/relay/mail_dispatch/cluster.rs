@@ -156,7 +156,7 @@ impl Relay {
             RelayMail::Owner(OwnerInput::Events(batch)) => {
                 let mut details = HashMap::new();
                 for note in batch.claims.iter().filter(|note| note.begins.is_some()) {
-                    details.entry(note.conn).or_insert_with(|| claim_details(&self.parties, note.conn));
+                    details.entry(note.conn).or_insert_with(|| claim_details(&self.clients, note.conn));
                 }
                 cluster.publish(self.core, to, batch, details);
             }
@@ -178,24 +178,24 @@ impl Relay {
         None
     }
 
-    pub(in crate::relay) fn announce_client(&self, client: &ClientTag) {
+    pub(in crate::relay) fn announce_client(&self, tag: &ClientTag) {
         if let Some(cluster) = &self.cluster {
-            (cluster.link.send)(self.core, ClusterRequest::Connected(client.clone()));
+            (cluster.link.send)(self.core, ClusterRequest::Connected(tag.clone()));
         }
     }
 
     /// Reports the end of a connection that may have seemed to wait for its client's claims.
     pub(in crate::relay) fn announce_disconnect(&self, conn: ConnId) {
         let Some(cluster) = &self.cluster else { return };
-        let party = self.parties.get(conn).filter(|party| party.claims.is_empty());
-        if let Some(client) = party.and_then(|party| party.hello.as_ref()?.client_tag()) {
-            (cluster.link.send)(self.core, ClusterRequest::Disconnected(client.clone()));
+        let client = self.clients.get(conn).filter(|client| client.claims.is_empty());
+        if let Some(tag) = client.and_then(|client| client.hello.as_ref()?.client_tag()) {
+            (cluster.link.send)(self.core, ClusterRequest::Disconnected(tag.clone()));
         }
     }
 
     pub(in crate::relay) fn announce_claims_to_cluster(&self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
         let Some(cluster) = &self.cluster else { return };
-        let details = claim_details(&self.parties, conn);
+        let details = claim_details(&self.clients, conn);
         (cluster.link.send)(self.core, ClusterRequest::Reclaim { conn, details, sessions, restored });
     }
 
@@ -277,11 +277,13 @@ impl Relay {
             ClusterMail::Answer(conn, frame) => {
                 cluster.unanswered -= 1;
                 if let Some(frame) = frame {
-                    self.reader.push_frame(out, conn, &frame);
+                    self.fanout.push_frame(out, conn, &frame);
                 }
                 self.resume_after_reply(out, conn);
             }
-            ClusterMail::Returned(reader, request) => self.owner.push(reader, OwnerInput::ReadPage(request)),
+            ClusterMail::Returned(consumer_core, request) => {
+                self.owner.push(consumer_core, OwnerInput::ReadPage(request))
+            }
             // This message also wakes the core, whose next iteration refuses all waiting requests during an outage.
             ClusterMail::Unavailable => {
                 let mut posts = cluster.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -302,9 +304,9 @@ impl Relay {
         conn: ConnId,
         command: &Event<'_>,
     ) -> CommandDeliveryResult {
-        match self.parties.get(conn).and_then(|party| party.hello.as_ref()) {
+        match self.clients.get(conn).and_then(|client| client.hello.as_ref()) {
             Some(hello) if !hello.control.accepts(command.kind()) => CommandDeliveryResult::Unsupported,
-            Some(_) if self.reader.push_command(out, conn, command) => CommandDeliveryResult::Delivered,
+            Some(_) if self.fanout.push_command(out, conn, command) => CommandDeliveryResult::Delivered,
             _ => CommandDeliveryResult::Disconnected,
         }
     }
@@ -317,11 +319,11 @@ impl Relay {
         request: &FencedRequest,
         is_draining: bool,
     ) {
-        if self.parties.get(conn).is_some() {
-            self.reader.close_gracefully(out, conn);
+        if self.clients.get(conn).is_some() {
+            self.fanout.close_gracefully(out, conn);
             self.resume_after_reply(out, conn);
         } else {
-            self.reader.remove_consumer(out, &mut self.sent, conn);
+            self.fanout.remove_consumer(out, &mut self.sent, conn);
             let uses_cursors = matches!(request, FencedRequest::Subscription(spec) if spec.uses_cursors());
             out.respond(
                 conn,
@@ -365,8 +367,8 @@ impl Relay {
 
     /// Closes a limited number of streams and WebSockets, telling them to reconnect.
     fn disconnect_some_clients(&mut self, out: &mut dyn Outbox) -> Work {
-        self.reader.flush_classes(out);
-        let all = self.reader.subscriptions();
+        self.fanout.flush_classes(out);
+        let all = self.fanout.subscriptions();
         let mut open = all.consumers().filter(|(_, consumer)| !consumer.has_ended()).peekable();
         let work = if open.peek().is_some() { Work::Left } else { Work::Idle };
         // An SSE stream can only be ended after its response has begun.
@@ -376,7 +378,7 @@ impl Relay {
         });
         let conns: Vec<ConnId> = begun.map(|(conn, _)| conn).take(self.shared.budgets.goodbyes).collect();
         for conn in conns {
-            self.reader.close_gracefully(out, conn);
+            self.fanout.close_gracefully(out, conn);
         }
         work
     }
@@ -426,12 +428,12 @@ impl Relay {
     }
 }
 
-fn claim_details(parties: &WebSocketClients, conn: ConnId) -> ClaimDetails {
-    let party = parties.get(conn);
-    let template = party.and_then(|party| party.list_entry_template(ListKind::Roster, || 0));
+fn claim_details(clients: &WebSocketClients, conn: ConnId) -> ClaimDetails {
+    let client = clients.get(conn);
+    let template = client.and_then(|client| client.list_entry_template(ListKind::Roster, || 0));
     let members = template.as_ref().and_then(|template| template.suffix.strip_prefix(b","));
     ClaimDetails {
         members: format!("{{{}", String::from_utf8_lossy(members.unwrap_or(b"}"))).into(),
-        client: party.and_then(|party| party.hello.as_ref()?.client_tag()).cloned(),
+        client: client.and_then(|client| client.hello.as_ref()?.client_tag()).cloned(),
     }
 }

@@ -1,7 +1,7 @@
 //! Sends and dispatches the messages between the relay's components, on this core and across cores.
 //!
 //! Invariants:
-//! - Messages for the reader ([`RelayMail::is_for_fanout`]) are handled in order, even if that takes several event loop
+//! - Messages for the fan-out ([`RelayMail::is_for_fanout`]) are handled in order, even if that takes several event loop
 //!   iterations.
 //! - A WebSocket that waits for a reply is resumed only after the reply has been queued.
 
@@ -63,7 +63,7 @@ impl Relay {
         self.send_outgoing(out);
     }
 
-    /// Receives a message from any core. A message for the reader is queued after earlier ones.
+    /// Receives a message from any core. A message for the fan-out is queued after earlier ones.
     pub(super) fn receive_mail(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
         if mail.is_for_fanout() {
             self.inflow.push(from, mail);
@@ -73,19 +73,19 @@ impl Relay {
         }
     }
 
-    /// Handles queued messages for the reader until this iteration's budget is spent.
+    /// Handles queued messages for the fan-out until this iteration's budget is spent.
     pub(super) fn process_fanout_queue(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some((from, mail, slice)) = self.inflow.take() {
             let bytes = mail.weight();
             match mail {
                 RelayMail::Fanout(fanout)
-                    if bytes >= self.shared.budgets.large_bytes && !self.reader.continue_redaction(&fanout) =>
+                    if bytes >= self.shared.budgets.large_bytes && !self.fanout.continue_redaction(&fanout) =>
                 {
                     self.inflow.pause(from, RelayMail::Fanout(fanout));
                     return;
                 }
                 RelayMail::Fanout(fanout) => {
-                    if self.reader.deliver_batch(out.outbox(), &fanout, slice) == FanoutProgress::Partial {
+                    if self.fanout.deliver_batch(out.outbox(), &fanout, slice) == FanoutProgress::Partial {
                         self.inflow.put_back(from, RelayMail::Fanout(fanout));
                         return;
                     }
@@ -115,12 +115,12 @@ impl Relay {
                 None => {}
             },
             RelayMail::Registered { sub, arrival } => {
-                self.reader.on_registered(from, sub, arrival);
+                self.fanout.on_registered(from, sub, arrival);
                 self.confirm_subscriptions(out.outbox());
             }
             RelayMail::Page(page) => match page.requester {
                 PageRequester::Subscription(sub) => {
-                    self.reader.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, sub, *page);
+                    self.fanout.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, sub, *page);
                 }
                 PageRequester::History(number) => {
                     if let Some(progress) = page.next {
@@ -129,13 +129,13 @@ impl Relay {
                 }
             },
             RelayMail::Handover { token, target, command } => {
-                let taken = !command.is_empty() && self.reader.push_command(out.outbox(), target, &command.event(0));
+                let taken = !command.is_empty() && self.fanout.push_command(out.outbox(), target, &command.event(0));
                 self.sent.push_back((from, RelayMail::Owner(OwnerInput::HandedOver { token, taken })));
             }
             RelayMail::CommandAnswer { conn, refused, owed } => {
                 self.ingest.on_command_admitted(owed);
                 if let Some((id, code, detail)) = refused {
-                    self.reader.push_frame(out.outbox(), conn, &message::encode_event_error(Some(&id), code, detail));
+                    self.fanout.push_frame(out.outbox(), conn, &message::encode_event_error(Some(&id), code, detail));
                 }
                 self.resume_after_reply(out.outbox(), conn);
             }
@@ -161,7 +161,9 @@ impl Relay {
         match notice {
             RelayNotice::Cluster(mail) => self.on_cluster_mail(out, mail),
             RelayNotice::Archive(mail) => self.on_archive_mail(mail),
-            RelayNotice::ArchivePage(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
+            RelayNotice::ArchivePage(consumer_core, page) => {
+                owner::send_page(&self.shared, &mut self.sent, consumer_core, page)
+            }
             RelayNotice::PageFailed(requester) => self.on_page_failure(out, requester),
             RelayNotice::Expired(arrival) => self.owner.push(from, OwnerInput::Expire(arrival)),
             RelayNotice::Unstored(receipt) => self.on_batch_not_stored(out, from, receipt),
@@ -169,7 +171,7 @@ impl Relay {
             RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),
             RelayNotice::Probe(conn) => self.probe_claimant(out, conn),
             RelayNotice::Contest(conn) => self.probe_contested_claimant(out, conn),
-            RelayNotice::Arrival(arrival) => self.reader.on_heartbeat_response(out.now(), from, arrival),
+            RelayNotice::Arrival(arrival) => self.fanout.on_heartbeat_response(out.now(), from, arrival),
         }
     }
 
@@ -190,10 +192,10 @@ impl Relay {
                 }
             }
             PageRequester::Subscription(sub) => {
-                if let Some(conn) = self.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
-                    self.reader.close_gracefully(out, conn);
+                if let Some(conn) = self.fanout.subscriptions().get(sub).map(|subscription| subscription.conn()) {
+                    self.fanout.close_gracefully(out, conn);
                 }
-                self.reader.abandon_page(out, &mut self.sent, sub);
+                self.fanout.abandon_page(out, &mut self.sent, sub);
             }
         }
     }
@@ -243,7 +245,7 @@ impl Relay {
             DeferredReply::Accepted(conns) => conns.iter().for_each(|conn| out.respond_with(*conn, &self.accepted_one)),
             DeferredReply::Windowed(conn, frame) => self.send_pending_reply(out, conn, &frame),
             DeferredReply::Frame(conn, frame) => {
-                self.reader.push_frame(out, conn, &frame);
+                self.fanout.push_frame(out, conn, &frame);
                 self.resume_after_reply(out, conn);
             }
         }
@@ -252,7 +254,7 @@ impl Relay {
     /// Resumes reading from a WebSocket if it was waiting for the reply that has just been queued, unless it must
     /// now wait for its replays.
     fn resume_after_reply(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        if self.parties.take_awaiting_reply(conn) && !self.reader.pause_for_replays(conn) {
+        if self.clients.take_awaiting_reply(conn) && !self.fanout.pause_for_replays(conn) {
             out.resume(conn);
         }
     }
@@ -261,8 +263,8 @@ impl Relay {
     fn register_subscription(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
         // On a WebSocket, `subscribed` follows the buffering of the client's own events, and the earlier events of its
         // other subscriptions. Those events can be at any owner.
-        let follows_events = self.parties.get(conn).is_some_and(|party| party.published)
-            || !self.reader.subscriptions().for_connection(conn).is_empty();
+        let follows_events = self.clients.get(conn).is_some_and(|client| client.published)
+            || !self.fanout.subscriptions().for_connection(conn).is_empty();
         let required = match self.cluster {
             _ if follows_events => RequiredOwners::All,
             // Another relay may resume the cursor, and reports a gap if any entry precedes what it has read.
@@ -270,29 +272,29 @@ impl Relay {
             Some(_) => RequiredOwners::Watched,
             None => RequiredOwners::None,
         };
-        self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline(), required);
+        self.fanout.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline(), required);
     }
 
     /// Confirms the subscriptions that their owners have registered, and starts delivery.
     fn confirm_subscriptions(&mut self, out: &mut dyn Outbox) {
-        while let Some(sub) = self.reader.take_registered_subscription() {
-            let Some(subscription) = self.reader.subscriptions().get(sub) else { continue };
+        while let Some(sub) = self.fanout.take_registered_subscription() {
+            let Some(subscription) = self.fanout.subscriptions().get(sub) else { continue };
             let conn = subscription.conn();
             match subscription.id() {
                 Some(id) => {
                     let subscribed = message::encode_subscribed(id);
-                    self.reader.push_frame(out, conn, &subscribed);
+                    self.fanout.push_frame(out, conn, &subscribed);
                 }
                 None => {
                     let interval = self.shared.limits.heartbeat_interval;
-                    let consumer = self.reader.subscriptions().consumer(conn);
+                    let consumer = self.fanout.subscriptions().consumer(conn);
                     // Some libraries report an empty event for a comment that a blank line follows.
                     let is_bare = consumer.is_some_and(|consumer| consumer.wants_cursor_events());
                     let heartbeat: &[u8] = if is_bare { b": ping\n" } else { b": ping\n\n" };
                     out.open_event_stream(conn, sse_response_start(ACTIVITY.group, heartbeat, interval));
                 }
             }
-            self.reader.begin_delivery(out, &mut self.sent, sub);
+            self.fanout.begin_delivery(out, &mut self.sent, sub);
             self.resume_after_reply(out, conn);
         }
     }

@@ -516,7 +516,7 @@ impl Owner {
             self.shared.session_evicted();
         }
         if let Some(sender) = &self.erasure_sender {
-            let _already_told = sender.try_send(());
+            let _already_notified = sender.try_send(());
         }
         match &self.archive {
             Some(archive) if !erasure.has_failed => {

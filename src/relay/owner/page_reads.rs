@@ -34,7 +34,7 @@ impl Owner {
     pub(super) fn check_cursor(
         &mut self,
         sent: &mut RelayMailQueue,
-        (reader, sub): (CoreId, SubRef),
+        (consumer_core, sub): (CoreId, SubRef),
         CursorRegistration { filter, point }: &CursorRegistration,
         spent: &mut OwnerWork,
     ) {
@@ -45,7 +45,7 @@ impl Owner {
         if let Some(item) = self.page_router().check_cursor(filter, point) {
             let memory = PageBuffers { items: vec![item], bytes: Vec::new() };
             let page = Page { arrival: self.arrival, ..Page::new(PageRequester::Subscription(sub), None, memory) };
-            send_page(&self.shared, sent, reader, page);
+            send_page(&self.shared, sent, consumer_core, page);
         }
     }
 
@@ -54,7 +54,7 @@ impl Owner {
         &mut self,
         parser: &mut Parser,
         sent: &mut RelayMailQueue,
-        reader: CoreId,
+        consumer_core: CoreId,
         mut request: PageRequest,
         spent: &mut OwnerWork,
     ) {
@@ -68,7 +68,7 @@ impl Owner {
                 query.cached_after = query.cached_after.map(|_| self.directory.evicted_arrival());
             }
             if matches!(query.target, HistoryTarget::Questions(_)) {
-                return self.list_questions(sent, reader, request, spent);
+                return self.list_questions(sent, consumer_core, request, spent);
             }
         }
         match self.page_router().read(parser, request) {
@@ -76,21 +76,21 @@ impl Owner {
                 spent.count_lookup(listed, page.scanned);
                 spent.scanned += page.scanned;
                 spent.largest = page.scanned.max(spent.largest);
-                send_page(&self.shared, sent, reader, page);
+                send_page(&self.shared, sent, consumer_core, page);
             }
             (ReadOutcome::Missed(request), cached) => {
                 spent.count_lookup(listed, request.memory.bytes.len());
                 if let Some(archive) = &self.archive {
-                    archive.send(self.core, ArchiveRequest::Read(reader, Box::new(request)));
+                    archive.send(self.core, ArchiveRequest::Read(consumer_core, Box::new(request)));
                 } else if let Some(link) = &self.cluster {
                     (link.send)(
                         self.core,
-                        ClusterRequest::Read(Box::new(StreamPageRequest { reader, request, cached })),
+                        ClusterRequest::Read(Box::new(StreamPageRequest { consumer_core, request, cached })),
                     );
                 }
             }
             (ReadOutcome::Reconnect(requester), _) => {
-                sent.push_back((reader, RelayNotice::PageFailed(requester).into()))
+                sent.push_back((consumer_core, RelayNotice::PageFailed(requester).into()))
             }
         }
     }

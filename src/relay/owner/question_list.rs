@@ -30,7 +30,7 @@ impl Owner {
     pub(super) fn list_questions(
         &mut self,
         sent: &mut RelayMailQueue,
-        reader: CoreId,
+        consumer_core: CoreId,
         mut request: PageRequest,
         spent: &mut OwnerWork,
     ) {
@@ -40,12 +40,12 @@ impl Owner {
         spent.scanned += scanned;
         spent.largest = scanned.max(spent.largest);
         if let Some(link) = self.cluster.as_ref().filter(|_| query.needs_answerability()) {
-            let read = Box::new(StreamPageRequest { reader, request, cached: None });
+            let read = Box::new(StreamPageRequest { consumer_core, request, cached: None });
             return (link.send)(self.core, ClusterRequest::Routes(read));
         }
         add_answerability(query, |session| self.commands.find_target(session, RESPONSE).err().map(|(code, _)| code));
         let page = Page::new(request.requester, Some(request.progress), request.memory);
-        sent.push_back((reader, RelayMail::Page(Box::new(page))));
+        sent.push_back((consumer_core, RelayMail::Page(Box::new(page))));
     }
 }
 

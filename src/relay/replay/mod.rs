@@ -102,7 +102,7 @@ impl PageReader<'_> {
 
     /// Reads until the page ends or the last phase is finished.
     fn fill_page(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
-        // After a round of several pages, the reader gives the other owners a turn.
+        // After a round of several pages, the fan-out gives the other owners a turn.
         let yields = progress.notices == GapNoticeMode::ForCursor && !progress.is_between_rounds();
         loop {
             let mut step = self.step_phase(writer, progress)?;

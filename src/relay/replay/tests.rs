@@ -61,28 +61,28 @@ impl CatchUpFixture {
         let ReadOutcome::Page(mut page) = router.read(&mut parser, request).0 else { panic!("no page was read") };
         self.progress = page.next.take();
         let mut name = "";
-        let mut told = Vec::new();
+        let mut summaries = Vec::new();
         for item in &page.items {
             match item {
                 PageItem::Session { name: span, .. } => name = std::str::from_utf8(page.slice(*span)).unwrap(),
-                PageItem::Event { arrival, .. } => told.push(format!("{name}{arrival}")),
-                PageItem::Exhausted { .. } => told.push(format!("{name}!")),
+                PageItem::Event { arrival, .. } => summaries.push(format!("{name}{arrival}")),
+                PageItem::Exhausted { .. } => summaries.push(format!("{name}!")),
                 PageItem::Unknown { .. } | PageItem::Gap(_) | PageItem::Covered(_) | PageItem::Uncached => {
                     panic!("unexpected item: {item:?}")
                 }
             }
         }
-        told.join(" ")
+        summaries.join(" ")
     }
 
     /// Summarizes all remaining pages.
     fn summarize_remaining_pages(&mut self) -> String {
-        let mut told = Vec::new();
+        let mut summaries = Vec::new();
         while self.progress.is_some() {
-            told.push(self.summarize_next_page());
+            summaries.push(self.summarize_next_page());
         }
-        told.retain(|page| !page.is_empty());
-        told.join(" ")
+        summaries.retain(|page| !page.is_empty());
+        summaries.join(" ")
     }
 }
 

@@ -93,12 +93,12 @@ impl OwnerStatus {
         self.arrival.load(Ordering::Acquire)
     }
 
-    /// Returns the owner's progress as `reader` may use it, which has delivered this owner's events up to `delivered`.
-    /// Returns `None` if more events are on their way to `reader`.
-    pub(crate) fn progress_for(&self, reader: CoreId, delivered: u64) -> Option<OwnerProgress> {
+    /// Returns the owner's progress as `consumer_core` may use it, which has delivered this owner's events up to `delivered`.
+    /// Returns `None` if more events are on their way to `consumer_core`.
+    pub(crate) fn progress_for(&self, consumer_core: CoreId, delivered: u64) -> Option<OwnerProgress> {
         let arrival = self.arrival.load(Ordering::Acquire);
         let newest_event = self.newest_event.load(Ordering::Relaxed);
-        let fanned_out = self.fanned_out[usize::from(reader.0)].load(Ordering::Relaxed);
+        let fanned_out = self.fanned_out[usize::from(consumer_core.0)].load(Ordering::Relaxed);
         (fanned_out <= delivered).then_some(OwnerProgress { arrival: arrival.max(delivered), newest_event })
     }
 }

@@ -94,7 +94,7 @@ fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
             10 => machine.socket(random.pick(&clients).1).unwrap().window = random.pick(&[0, 100, 1 << 20]),
             11 if random.chance(1, 3) => {
                 let core = &mut machine.cores[socket.core];
-                if core.protocol.parties.get(socket.conn).is_some() {
+                if core.protocol.clients.get(socket.conn).is_some() {
                     core.protocol.on_token_lapse(&mut core.out, socket.conn, TokenLapse::Expired);
                     sockets[own] = None;
                 }
@@ -159,7 +159,7 @@ fn equal_grants_share_a_class_and_other_grants_are_not_examined() {
     let relay = &machine.cores[0].protocol;
     let text = event_json("x", "n7-", 0);
     let mut found = Vec::new();
-    let classes = relay.reader.consumers().classes();
+    let classes = relay.fanout.consumers().classes();
     classes.collect_candidates(
         &Parser::lenient(relay.shared.fingerprinter.clone()).parse(text.as_bytes()).unwrap(),
         &mut found,

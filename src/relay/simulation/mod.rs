@@ -170,7 +170,7 @@ fn a_connection_start_time_follows_the_wall_clock() {
     for (seconds, since) in [(784_111_777, "1994-11-06T08:49:37Z"), (951_782_400, "2000-02-29T00:00:00Z")] {
         machine.cores[0].out.time_of_day = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let at = machine.connect(0, SimRequest::upgrade("/socket"));
-        let connected = machine.cores[0].protocol.parties.get(at.conn).unwrap().since;
+        let connected = machine.cores[0].protocol.clients.get(at.conn).unwrap().since;
         assert_eq!(humantime::format_rfc3339_seconds(connected).to_string(), since);
     }
 }

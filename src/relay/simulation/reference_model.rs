@@ -286,8 +286,8 @@ impl World {
     fn check_gap_notices(&self, index: usize, client: &Client, arrivals: &ArrivalOrder) {
         let [sub] = client.subs.as_slice() else { return };
         let ModelStart::Positions(asked) = &sub.start else {
-            let told = client.log.iter().any(|item| matches!(item, ReceivedItem::Exhausted { .. }));
-            assert!(!told, "client {index} got a gap notice without resuming from a position");
+            let has_gap_notice = client.log.iter().any(|item| matches!(item, ReceivedItem::Exhausted { .. }));
+            assert!(!has_gap_notice, "client {index} got a gap notice without resuming from a position");
             return;
         };
         for (place, item) in client.log.iter().enumerate() {
@@ -307,19 +307,19 @@ impl World {
         for session in 0..self.sessions.len() {
             let first = self.sessions[session].first_seq;
             let gap = asked.iter().any(|(named, seq)| *named == session && seq + 1 < first);
-            let told: Vec<usize> = (0..client.log.len())
+            let gap_notices: Vec<usize> = (0..client.log.len())
                 .filter(|place| matches!(&client.log[*place], ReceivedItem::Exhausted { session: of, .. } if *of == session))
                 .collect();
             let begun = client.log.iter().position(|item| {
                 matches!(item, ReceivedItem::Event(event) if self.sent[*event].session == Some(session) && self.sent[*event].seq.is_some())
             });
             assert!(
-                told.len() <= usize::from(gap),
-                "client {index} got too many gap notices for s{session}: {told:?} {sub:?}"
+                gap_notices.len() <= usize::from(gap),
+                "client {index} got too many gap notices for s{session}: {gap_notices:?} {sub:?}"
             );
             if let (Some(begun), true) = (begun, gap) {
                 assert!(
-                    told.first().is_some_and(|told| *told < begun),
+                    gap_notices.first().is_some_and(|notice| *notice < begun),
                     "client {index} got no gap notice before the events of s{session}"
                 );
             }

@@ -42,7 +42,7 @@ impl WebSocketClients {
 
     pub fn add(&mut self, conn: ConnId, since: SystemTime) {
         let (claims, suspended) = Default::default();
-        let party = WebSocketClient {
+        let client = WebSocketClient {
             since,
             hello: None,
             claims,
@@ -53,7 +53,7 @@ impl WebSocketClients {
             published: false,
             is_settled: false,
         };
-        self.by_conn.insert(conn, party);
+        self.by_conn.insert(conn, client);
     }
 
     #[must_use]
@@ -73,105 +73,105 @@ impl WebSocketClients {
     }
 
     pub fn set_hello(&mut self, conn: ConnId, hello: Hello) {
-        let Some(party) = self.by_conn.get_mut(conn) else { return };
+        let Some(client) = self.by_conn.get_mut(conn) else { return };
         self.shared.update_reserved_bytes(&self.metrics, 0, hello.footprint());
         self.shared.counts.parties.fetch_add(1, Ordering::Relaxed);
-        party.serial = hello.client_tag().map_or(0, |client| self.shared.counts.siblings.connect(client));
-        party.hello = Some(Box::new(hello));
+        client.serial = hello.client_tag().map_or(0, |tag| self.shared.counts.siblings.connect(tag));
+        client.hello = Some(Box::new(hello));
     }
 
     /// Ties a client to this core. Returns whether it could have moved until now, because no other core knew of it.
     #[inline]
     pub(super) fn pin_to_core(&mut self, conn: ConnId) -> bool {
-        self.by_conn.get_mut(conn).is_some_and(|party| {
-            !std::mem::replace(&mut party.is_settled, true) && party.claims.is_empty() && party.suspended.is_empty()
+        self.by_conn.get_mut(conn).is_some_and(|client| {
+            !std::mem::replace(&mut client.is_settled, true) && client.claims.is_empty() && client.suspended.is_empty()
         })
     }
 
     /// Removes a client without claims that leaves this core. It still counts as connected.
     pub(in crate::relay) fn remove_for_migration(&mut self, conn: ConnId) -> Option<WebSocketClient> {
-        let party = self.by_conn.remove(conn)?;
-        self.shared.update_reserved_bytes(&self.metrics, party.hello.as_ref().map_or(0, |hello| hello.footprint()), 0);
-        Some(party)
+        let client = self.by_conn.remove(conn)?;
+        self.shared.update_reserved_bytes(&self.metrics, client.hello.as_ref().map_or(0, |hello| hello.footprint()), 0);
+        Some(client)
     }
 
-    pub(in crate::relay) fn add_migrated(&mut self, conn: ConnId, party: WebSocketClient) {
-        self.shared.update_reserved_bytes(&self.metrics, 0, party.hello.as_ref().map_or(0, |hello| hello.footprint()));
-        self.by_conn.insert(conn, party);
+    pub(in crate::relay) fn add_migrated(&mut self, conn: ConnId, client: WebSocketClient) {
+        self.shared.update_reserved_bytes(&self.metrics, 0, client.hello.as_ref().map_or(0, |hello| hello.footprint()));
+        self.by_conn.insert(conn, client);
     }
 
     /// Records that a client has published an event. Returns the claim that the event begins or ends (§6.2).
     pub fn record_published_event(&mut self, conn: ConnId, event: &Event<'_>) -> Option<ClaimChange> {
-        let party = self.by_conn.get_mut(conn)?;
-        party.published = true;
-        let hello = party.hello.as_ref()?;
+        let client = self.by_conn.get_mut(conn)?;
+        client.published = true;
+        let hello = client.hello.as_ref()?;
         let session = event.session()?;
-        let before = party.claims.bytes();
+        let before = client.claims.bytes();
         let begins = if event.kind() == "session.ended" {
-            party.claims.unclaim(session).then_some(None)
+            client.claims.unclaim(session).then_some(None)
         } else if hello.role.is_emitter() && event.scope() == Scope::Session {
-            party.claims.claim(session).map(|name| Some((name, hello.control.clone())))
+            client.claims.claim(session).map(|name| Some((name, hello.control.clone())))
         } else {
             None
         };
-        self.shared.update_reserved_bytes(&self.metrics, before, party.claims.bytes());
-        if let (Some(Some(_)), Some(client)) = (&begins, hello.client_tag()) {
-            self.shared.counts.siblings.count_claim(client, Some(party.serial));
+        self.shared.update_reserved_bytes(&self.metrics, before, client.claims.bytes());
+        if let (Some(Some(_)), Some(tag)) = (&begins, hello.client_tag()) {
+            self.shared.counts.siblings.count_claim(tag, Some(client.serial));
         }
         begins.map(|begins| ClaimChange { event: 0, conn, begins })
     }
 
     /// Restores claims while the limits on claims allow it, and removes the others from `sessions`.
     pub(super) fn restore_claims(&mut self, conn: ConnId, sessions: &mut Vec<Arc<str>>) {
-        let may_claim = |party: &&mut WebSocketClient| {
-            party.suspended.is_empty() && !self.shared.would_exceed_subscription_limit(0)
+        let may_claim = |client: &&mut WebSocketClient| {
+            client.suspended.is_empty() && !self.shared.would_exceed_subscription_limit(0)
         };
-        let Some(party) = self.by_conn.get_mut(conn).filter(may_claim) else {
+        let Some(client) = self.by_conn.get_mut(conn).filter(may_claim) else {
             return sessions.clear();
         };
         let limits = &self.shared.limits;
-        let before = party.claims.bytes();
+        let before = client.claims.bytes();
         let max = limits.claims_per_connection_max;
         let bytes_max = limits.connection_subscription_bytes_max();
-        sessions.retain(|session| party.claims.restore(session, max, bytes_max));
-        self.shared.update_reserved_bytes(&self.metrics, before, party.claims.bytes());
+        sessions.retain(|session| client.claims.restore(session, max, bytes_max));
+        self.shared.update_reserved_bytes(&self.metrics, before, client.claims.bytes());
     }
 
     /// Returns whether the client has published since the last call.
     pub fn take_published_flag(&mut self, conn: ConnId) -> bool {
-        self.by_conn.get_mut(conn).is_some_and(|party| std::mem::take(&mut party.published))
+        self.by_conn.get_mut(conn).is_some_and(|client| std::mem::take(&mut client.published))
     }
 
     /// Removes the client's oldest claim if a per-connection or process-wide limit on claims is exceeded.
     pub fn pop_excess_claim(&mut self, conn: ConnId) -> Option<Arc<str>> {
         let limits = &self.shared.limits;
         let max = if self.shared.would_exceed_subscription_limit(0) { 1 } else { limits.claims_per_connection_max };
-        let party = self.by_conn.get_mut(conn)?;
-        let before = party.claims.bytes();
-        let session = party.claims.pop_oldest_over_limit(max, limits.connection_subscription_bytes_max())?;
-        self.shared.update_reserved_bytes(&self.metrics, before, party.claims.bytes());
+        let client = self.by_conn.get_mut(conn)?;
+        let before = client.claims.bytes();
+        let session = client.claims.pop_oldest_over_limit(max, limits.connection_subscription_bytes_max())?;
+        self.shared.update_reserved_bytes(&self.metrics, before, client.claims.bytes());
         Some(session)
     }
 
     /// Marks a client as waiting for a reply. Call this before sending the request, because a request to the same core
     /// may be answered at once.
     pub fn set_awaiting_reply(&mut self, conn: ConnId) {
-        if let Some(party) = self.by_conn.get_mut(conn) {
-            party.awaiting = true;
+        if let Some(client) = self.by_conn.get_mut(conn) {
+            client.awaiting = true;
         }
     }
 
     /// Clears the mark of [`WebSocketClients::set_awaiting_reply`]. Returns whether it was set.
     pub fn take_awaiting_reply(&mut self, conn: ConnId) -> bool {
-        self.by_conn.get_mut(conn).is_some_and(|party| std::mem::take(&mut party.awaiting))
+        self.by_conn.get_mut(conn).is_some_and(|client| std::mem::take(&mut client.awaiting))
     }
 
     /// Ends the claims of a client that is being disconnected. It can receive no more commands, although its socket may
     /// still be open.
     pub fn on_disconnecting(&mut self, conn: ConnId) {
         self.drop_suspended_claims(conn);
-        if let Some(party) = self.by_conn.get_mut(conn) {
-            let claims = std::mem::take(&mut party.claims);
+        if let Some(client) = self.by_conn.get_mut(conn) {
+            let claims = std::mem::take(&mut client.claims);
             self.schedule_claim_withdrawal(conn, claims);
         }
     }
@@ -179,20 +179,20 @@ impl WebSocketClients {
     /// Removes a closed connection and schedules the withdrawal of its claims.
     pub fn on_closed(&mut self, conn: ConnId) {
         self.drop_suspended_claims(conn);
-        let Some(party) = self.by_conn.remove(conn) else { return };
-        if let Some(hello) = &party.hello {
+        let Some(client) = self.by_conn.remove(conn) else { return };
+        if let Some(hello) = &client.hello {
             self.shared.counts.parties.fetch_sub(1, Ordering::Relaxed);
-            if let Some(client) = hello.client_tag() {
-                self.shared.counts.siblings.disconnect(client, party.serial);
+            if let Some(tag) = hello.client_tag() {
+                self.shared.counts.siblings.disconnect(tag, client.serial);
             }
             self.shared.update_reserved_bytes(&self.metrics, hello.footprint(), 0);
         }
-        self.schedule_claim_withdrawal(conn, party.claims);
+        self.schedule_claim_withdrawal(conn, client.claims);
     }
 
     pub(super) fn mark_claims_contested(&mut self, conn: ConnId, until: Deadline) {
-        if let Some(party) = self.by_conn.get_mut(conn) {
-            party.contested_until = until;
+        if let Some(client) = self.by_conn.get_mut(conn) {
+            client.contested_until = until;
         }
     }
 
@@ -206,14 +206,14 @@ impl WebSocketClients {
 
     /// Moves a client's suspended claims back. Returns the client if it had any.
     pub(super) fn resume_claims(&mut self, conn: ConnId) -> Option<&WebSocketClient> {
-        let party = self.by_conn.get_mut(conn).filter(|party| !party.suspended.is_empty())?;
-        party.claims = std::mem::take(&mut party.suspended);
-        Some(party)
+        let client = self.by_conn.get_mut(conn).filter(|client| !client.suspended.is_empty())?;
+        client.claims = std::mem::take(&mut client.suspended);
+        Some(client)
     }
 
     fn drop_suspended_claims(&mut self, conn: ConnId) {
-        if let Some(party) = self.by_conn.get_mut(conn).filter(|party| !party.suspended.is_empty()) {
-            self.shared.update_reserved_bytes(&self.metrics, std::mem::take(&mut party.suspended).bytes(), 0);
+        if let Some(client) = self.by_conn.get_mut(conn).filter(|client| !client.suspended.is_empty()) {
+            self.shared.update_reserved_bytes(&self.metrics, std::mem::take(&mut client.suspended).bytes(), 0);
         }
     }
 

@@ -324,7 +324,7 @@ mod tests {
     #[test]
     fn list_entries_copy_only_the_hellos_declared_fields_verbatim() {
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"\u0061","card":{}},"capabilities":{"control":{"accepts":[ "x" ]}}}"#;
-        let mut party = WebSocketClient {
+        let mut client = WebSocketClient {
             since: humantime::parse_rfc3339("2026-01-01T00:00:00Z").unwrap(),
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
@@ -335,17 +335,17 @@ mod tests {
             published: false,
             is_settled: false,
         };
-        party.claims.claim("s\"1");
-        let told = |list| {
-            let ListEntryTemplate { head, item, suffix, tail } = party.list_entry_template(list, || 3).unwrap();
-            let mut told = [&head, item.as_bytes()].concat();
-            json::write_string(&mut told, "s\"1");
-            told.extend([suffix, tail].concat());
-            String::from_utf8(told).unwrap()
+        client.claims.claim("s\"1");
+        let entry_for = |list| {
+            let ListEntryTemplate { head, item, suffix, tail } = client.list_entry_template(list, || 3).unwrap();
+            let mut entry = [&head, item.as_bytes()].concat();
+            json::write_string(&mut entry, "s\"1");
+            entry.extend([suffix, tail].concat());
+            String::from_utf8(entry).unwrap()
         };
-        assert_eq!(told(ListKind::Roster), r#"{"session":"s\"1","agent":"\u0061","control":{"accepts":[ "x" ]}}"#);
+        assert_eq!(entry_for(ListKind::Roster), r#"{"session":"s\"1","agent":"\u0061","control":{"accepts":[ "x" ]}}"#);
         assert_eq!(
-            told(ListKind::Connections),
+            entry_for(ListKind::Connections),
             r#"{"role":"both","agent":"\u0061","identity":{"agent":"\u0061","card":{}},"accepts":[ "x" ],"sessions":["s\"1"],"subscriptions":3,"since":"2026-01-01T00:00:00Z"}"#
         );
     }

@@ -43,13 +43,13 @@ impl ListPartQueue {
     /// part.
     pub fn step(
         &mut self,
-        parties: &ConnMap<WebSocketClient>,
+        clients: &ConnMap<WebSocketClient>,
         subscriptions: &dyn Fn(ConnId) -> usize,
         budget: usize,
     ) -> Option<(CoreId, ListPart)> {
         let mut budget = ListWorkBudget(budget);
         let listing = self.asked.front_mut()?;
-        if !listing.step(parties, subscriptions, &mut budget) {
+        if !listing.step(clients, subscriptions, &mut budget) {
             return None;
         }
         self.asked.pop_front().map(ListPartBuilder::into_part)
@@ -136,25 +136,25 @@ impl ListPartBuilder {
     /// Continues until the budget is spent. Returns whether the part is complete.
     fn step(
         &mut self,
-        parties: &ConnMap<WebSocketClient>,
+        clients: &ConnMap<WebSocketClient>,
         subscriptions: &dyn Fn(ConnId) -> usize,
         budget: &mut ListWorkBudget,
     ) -> bool {
         while budget.0 > 0 {
             if let Some(current) = self.current.take() {
-                self.current = self.continue_connection(parties, current, budget);
+                self.current = self.continue_connection(clients, current, budget);
                 continue;
             }
-            if self.slot >= parties.slot_count() {
+            if self.slot >= clients.slot_count() {
                 return true;
             }
             budget.spend(0);
-            let found = parties.get_by_slot(self.slot);
+            let found = clients.get_by_slot(self.slot);
             self.slot += 1;
-            let Some((conn, party)) = found else { continue };
-            let Some(template) = party.list_entry_template(self.list, || subscriptions(conn)) else { continue };
+            let Some((conn, client)) = found else { continue };
+            let Some(template) = client.list_entry_template(self.list, || subscriptions(conn)) else { continue };
             // Building the template scans the whole hello, however little of it is listed.
-            budget.spend(template.bytes().max(party.hello.as_ref().map_or(0, |hello| hello.footprint())));
+            budget.spend(template.bytes().max(client.hello.as_ref().map_or(0, |hello| hello.footprint())));
             self.current = self.begin_connection(conn, template);
         }
         false
@@ -186,16 +186,16 @@ impl ListPartBuilder {
     /// Continues with a connection's claims. Returns `None` once the connection is finished.
     fn continue_connection(
         &mut self,
-        parties: &ConnMap<WebSocketClient>,
+        clients: &ConnMap<WebSocketClient>,
         mut current: ConnectionListProgress,
         budget: &mut ListWorkBudget,
     ) -> Option<ConnectionListProgress> {
-        let Some(party) = parties.get(current.conn) else {
+        let Some(client) = clients.get(current.conn) else {
             self.written.truncate(current.start);
             return None;
         };
-        let agent = self.grants.as_ref().and_then(|_| party.hello.as_ref()?.agent_name());
-        for (number, session) in party.claims.iter_from(current.next_claim) {
+        let agent = self.grants.as_ref().and_then(|_| client.hello.as_ref()?.agent_name());
+        for (number, session) in client.claims.iter_from(current.next_claim) {
             if budget.0 == 0 {
                 return Some(current);
             }
@@ -265,7 +265,7 @@ mod tests {
     /// Returns a client with the claims `s0`, `s1`, …
     fn client_with_claims(agent: &str, claims: usize) -> WebSocketClient {
         let hello = format!(r#"{{"type":"hello","versions":["0.1"],"role":"both","identity":{{"agent":"{agent}"}}}}"#);
-        let mut party = WebSocketClient {
+        let mut client = WebSocketClient {
             since: std::time::UNIX_EPOCH,
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
@@ -277,26 +277,26 @@ mod tests {
             is_settled: false,
         };
         for claim in 0..claims {
-            party.claims.claim(&format!("s{claim}"));
+            client.claims.claim(&format!("s{claim}"));
         }
-        party
+        client
     }
 
     fn clients_with_claims(claims: &[usize]) -> ConnMap<WebSocketClient> {
-        let mut parties = ConnMap::default();
+        let mut clients = ConnMap::default();
         for (slot, claims) in (0..).zip(claims) {
-            parties.insert(conn_id(slot), client_with_claims(&format!("a{slot}"), *claims));
+            clients.insert(conn_id(slot), client_with_claims(&format!("a{slot}"), *claims));
         }
-        parties
+        clients
     }
 
     /// Returns the requested part and the number of steps that it took.
-    fn build_part(parties: &ConnMap<WebSocketClient>, ask: ListPartRequest, bytes_max: usize) -> (ListPart, usize) {
+    fn build_part(clients: &ConnMap<WebSocketClient>, ask: ListPartRequest, bytes_max: usize) -> (ListPart, usize) {
         let mut listings = ListPartQueue::default();
         listings.push(FIRST, ask, bytes_max);
         for steps in 1.. {
             assert!(!listings.is_empty());
-            if let Some((to, part)) = listings.step(parties, &|_| 2, BUDGET) {
+            if let Some((to, part)) = listings.step(clients, &|_| 2, BUDGET) {
                 assert_eq!(to, FIRST);
                 assert!(listings.is_empty());
                 return (part, steps);
@@ -307,19 +307,19 @@ mod tests {
 
     /// Returns a list's entries and whether it was truncated.
     fn build_entries(
-        parties: &ConnMap<WebSocketClient>,
+        clients: &ConnMap<WebSocketClient>,
         list: ListKind,
         share: usize,
         bytes_max: usize,
     ) -> (String, bool) {
-        match build_part(parties, ListPartRequest::Entries { list, share }, bytes_max).0 {
+        match build_part(clients, ListPartRequest::Entries { list, share }, bytes_max).0 {
             ListPart::Entries { entries, truncated } => (String::from_utf8(entries).unwrap(), truncated),
             ListPart::Sizes(_) => panic!("sizes were not asked for"),
         }
     }
 
-    fn measure_sizes(parties: &ConnMap<WebSocketClient>, list: ListKind, bytes_max: usize) -> SizeHistogram {
-        match build_part(parties, ListPartRequest::Sizes(list), bytes_max).0 {
+    fn measure_sizes(clients: &ConnMap<WebSocketClient>, list: ListKind, bytes_max: usize) -> SizeHistogram {
+        match build_part(clients, ListPartRequest::Sizes(list), bytes_max).0 {
             ListPart::Sizes(sizes) => *sizes,
             ListPart::Entries { .. } => panic!("entries were not asked for"),
         }
@@ -368,11 +368,11 @@ mod tests {
         for list in [ListKind::Roster, ListKind::Connections] {
             for bytes_max in [460, 1000, 2000] {
                 let share = measure_sizes(&all, list, bytes_max).per_connection_limit(bytes_max);
-                let (told, truncated) = build_entries(&all, list, share, bytes_max);
-                assert!(truncated && told.len() <= bytes_max && told.len() > bytes_max / 2, "{told}");
-                let told: serde_json::Value = serde_json::from_str(&format!("[{told}]")).unwrap();
+                let (listed, truncated) = build_entries(&all, list, share, bytes_max);
+                assert!(truncated && listed.len() <= bytes_max && listed.len() > bytes_max / 2, "{listed}");
+                let listed: serde_json::Value = serde_json::from_str(&format!("[{listed}]")).unwrap();
                 let mut claims = [0; 3];
-                for entry in told.as_array().unwrap() {
+                for entry in listed.as_array().unwrap() {
                     let slot: usize = entry["agent"].as_str().unwrap()[1..].parse().unwrap();
                     match list {
                         ListKind::Roster => {
@@ -391,12 +391,15 @@ mod tests {
     #[test]
     fn an_oversized_session_name_is_omitted_and_the_others_are_listed() {
         let mut all = clients_with_claims(&[1]);
-        let party = all.get_mut(conn_id(0)).unwrap();
-        party.claims.claim(&"x".repeat(LISTED_NAME_BYTES_MAX + 1));
-        party.claims.claim("behind");
+        let client = all.get_mut(conn_id(0)).unwrap();
+        client.claims.claim(&"x".repeat(LISTED_NAME_BYTES_MAX + 1));
+        client.claims.claim("behind");
         for list in [ListKind::Roster, ListKind::Connections] {
-            let (told, truncated) = build_entries(&all, list, usize::MAX / 2, usize::MAX / 2);
-            assert!(truncated && told.contains("s0") && told.contains("behind") && !told.contains("xx"), "{told}");
+            let (listed, truncated) = build_entries(&all, list, usize::MAX / 2, usize::MAX / 2);
+            assert!(
+                truncated && listed.contains("s0") && listed.contains("behind") && !listed.contains("xx"),
+                "{listed}"
+            );
         }
     }
 
@@ -413,9 +416,9 @@ mod tests {
             all.insert(ConnId { slot: 1, generation: 1 }, client_with_claims("stranger", 1));
             let part = std::iter::repeat_with(|| listings.step(&all, &|_| 0, BUDGET)).flatten().next();
             let Some((_, ListPart::Entries { entries, truncated: false })) = part else { panic!("{part:?}") };
-            let told: serde_json::Value = serde_json::from_slice(&[b"[", &entries[..], b"]"].concat()).unwrap();
+            let listed: serde_json::Value = serde_json::from_slice(&[b"[", &entries[..], b"]"].concat()).unwrap();
             let agents: Vec<&str> =
-                told.as_array().unwrap().iter().map(|entry| entry["agent"].as_str().unwrap()).collect();
+                listed.as_array().unwrap().iter().map(|entry| entry["agent"].as_str().unwrap()).collect();
             assert_eq!(agents, ["a0", "a2"]);
         }
     }

@@ -62,9 +62,9 @@ impl Relay {
         conn: ConnId,
         message: Message<'_>,
     ) -> Flow {
-        let Some(party) = self.parties.get(conn) else { return Flow::Continue };
-        let awaits_hello = party.hello.is_none();
-        if !party.suspended.is_empty() {
+        let Some(client) = self.clients.get(conn) else { return Flow::Continue };
+        let awaits_hello = client.hello.is_none();
+        if !client.suspended.is_empty() {
             self.resume_claims(conn);
         }
         let principal = self.principals.get(conn).cloned();
@@ -73,9 +73,9 @@ impl Relay {
                 return self.handle_hello(out.outbox(), conn, &text, principal.as_deref());
             }
             Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
-                self.parties.pin_to_core(conn);
+                self.clients.pin_to_core(conn);
                 self.deferred.push_back(self.deferred_message(conn, text.into_vec()));
-                self.parties.set_awaiting_reply(conn);
+                self.clients.set_awaiting_reply(conn);
                 return Flow::Park;
             }
             Message::Text(text) => return self.handle_text(out, conn, &text, None, principal.as_deref(), false),
@@ -98,7 +98,7 @@ impl Relay {
         let Some(DeferredMessage { conn, text, parse, principal, is_charged }) = self.deferred.pop_front() else {
             return;
         };
-        self.parties.take_awaiting_reply(conn);
+        self.clients.take_awaiting_reply(conn);
         self.inflow.record_processed(text.len());
         if self.handle_text(out, conn, &text, Some(parse), principal.as_deref(), is_charged) == Flow::Continue {
             out.outbox().resume(conn);
@@ -130,7 +130,7 @@ impl Relay {
                 if self.windows.has_pending(conn) {
                     return self.hold_message(conn, text);
                 }
-                self.parties.pin_to_core(conn);
+                self.clients.pin_to_core(conn);
                 let mut batch = Batch::default();
                 batch.push(event);
                 self.handle_command(out.outbox(), conn, batch, principal);
@@ -143,7 +143,7 @@ impl Relay {
                 return self.reject_message(out.outbox(), conn, ErrorCode::NotGranted, error);
             }
             Ok(event) => {
-                if self.parties.pin_to_core(conn) {
+                if self.clients.pin_to_core(conn) {
                     let home = event.session().map(|session| self.shared.owners.session_home(session));
                     if self.affinity.move_to_owner_core(out.outbox(), conn, home, Some(text)) {
                         return Flow::Park;
@@ -155,7 +155,7 @@ impl Relay {
                 {
                     return self.throttle_event(out.outbox(), conn, text, at);
                 }
-                let claim = self.parties.record_published_event(conn, &event);
+                let claim = self.clients.record_published_event(conn, &event);
                 let bytes = event.raw().len();
                 self.ingest.push_websocket_event(&self.shared, event, claim, principal);
                 // Check the backpressure before `end_excess_claims` can send the event.
@@ -178,8 +178,8 @@ impl Relay {
                 return self.reject_message(out.outbox(), conn, code, error);
             }
         }
-        match self.parties.get(conn) {
-            Some(party) if party.awaiting => Flow::Park,
+        match self.clients.get(conn) {
+            Some(client) if client.awaiting => Flow::Park,
             _ => Flow::Continue,
         }
     }
@@ -214,10 +214,10 @@ impl Relay {
         }
         out.disarm(conn);
         out.tolerate_silence(conn, hello.role.is_emitter());
-        self.parties.set_hello(conn, hello);
-        self.reader.add_consumer(conn, Binding::WebSocket);
+        self.clients.set_hello(conn, hello);
+        self.fanout.add_consumer(conn, Binding::WebSocket);
         let hello = discovery::hello_json(&self.shared.instance, self.advertised_store());
-        self.reader.push_frame(out, conn, &message::encode_hello(&hello));
+        self.fanout.push_frame(out, conn, &message::encode_hello(&hello));
         self.on_client_connected(out, conn);
     }
 
@@ -241,7 +241,7 @@ impl Relay {
         }
         let owner = self.shared.owners.owner_of(event.session().unwrap_or_default());
         let tick = self.shared.take_ticks(1);
-        self.parties.set_awaiting_reply(conn);
+        self.clients.set_awaiting_reply(conn);
         let command = Box::new(Command { batch, tick, sender: conn });
         self.commands.push_back((owner, RelayMail::Owner(OwnerInput::Command(command))));
     }
@@ -249,13 +249,13 @@ impl Relay {
     /// Ends the claims above a limit. The withdrawals follow the events that displaced the claims, and precede any
     /// event that claims the same session again.
     fn end_excess_claims(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        let Some(mut session) = self.parties.pop_excess_claim(conn) else { return };
+        let Some(mut session) = self.clients.pop_excess_claim(conn) else { return };
         self.flush_websocket_events(out);
         loop {
             let sessions = vec![Box::from(&*session)];
             let owner = self.shared.owners.owner_of(session.as_bytes());
             self.sent.push_back((owner, RelayMail::Owner(OwnerInput::Unclaim { conn, sessions })));
-            let Some(next) = self.parties.pop_excess_claim(conn) else { return };
+            let Some(next) = self.clients.pop_excess_claim(conn) else { return };
             session = next;
         }
     }
@@ -269,26 +269,26 @@ impl Relay {
         text: &[u8],
         principal: Option<&Principal>,
     ) -> Flow {
-        let Some(party) = self.parties.get(conn) else { return Flow::Continue };
+        let Some(client) = self.clients.get(conn) else { return Flow::Continue };
         let grants = principal.map(|principal| &ActivityGrants::for_principal(principal).read);
-        let consumers = self.reader.consumers();
+        let consumers = self.fanout.consumers();
         let now = out.out().now();
         let may_command =
             principal.is_none_or(|principal| !ActivityGrants::for_principal(principal).command.is_empty());
         let roster_grants = || principal.map(|principal| ActivityGrants::for_principal(principal).roster_grants());
-        match (RequestContext { shared: &self.shared, consumers, party, conn, now, grants, may_command })
+        match (RequestContext { shared: &self.shared, consumers, client, conn, now, grants, may_command })
             .parse_request(text)
         {
             FrameRequest::Nothing => {}
             // A pong after events confirms that they are buffered and that the resulting evictions are done.
-            FrameRequest::Pong(pong) if self.parties.take_published_flag(conn) => {
+            FrameRequest::Pong(pong) if self.clients.take_published_flag(conn) => {
                 return self.reply_after_events(out.outbox(), conn, pong);
             }
             FrameRequest::Refused(code, error) => return self.reject_message(out.outbox(), conn, code, error),
             FrameRequest::Pong(pong) => return self.reply_in_order(out.outbox(), conn, pong),
             _ if self.windows.has_pending(conn) => return self.hold_message(conn, text),
             FrameRequest::Subscribe(spec) => {
-                if self.parties.pin_to_core(conn)
+                if self.clients.pin_to_core(conn)
                     && self.affinity.move_to_owner_core(
                         out.outbox(),
                         conn,
@@ -299,18 +299,18 @@ impl Relay {
                     return Flow::Park;
                 }
                 self.flush_websocket_events(out);
-                self.parties.set_awaiting_reply(conn);
+                self.clients.set_awaiting_reply(conn);
                 self.subscribe(out.outbox(), conn, spec);
             }
             FrameRequest::Unsubscribe(subs, answer) => {
                 for sub in subs {
-                    self.reader.unsubscribe(out.outbox(), &mut self.sent, sub);
+                    self.fanout.unsubscribe(out.outbox(), &mut self.sent, sub);
                 }
-                self.reader.push_frame(out.outbox(), conn, &answer);
+                self.fanout.push_frame(out.outbox(), conn, &answer);
             }
             FrameRequest::Roster(id) if self.cluster.is_some() => {
                 self.flush_websocket_events(out);
-                self.parties.set_awaiting_reply(conn);
+                self.clients.set_awaiting_reply(conn);
                 let grants = roster_grants();
                 let reveals = move |session: &str, agent: Option<&str>| {
                     grants.as_ref().is_none_or(|grants| grants.may_reveal_session(session, agent))
@@ -318,7 +318,7 @@ impl Relay {
                 self.request_cluster_roster(conn, id, Box::new(reveals));
             }
             FrameRequest::Roster(id) => {
-                self.parties.set_awaiting_reply(conn);
+                self.clients.set_awaiting_reply(conn);
                 self.lists.queue_request(conn, ListRequest::Roster(id), roster_grants());
             }
         }
@@ -345,7 +345,7 @@ impl Relay {
     /// Holds back a permitted event, and its connection, until the principal's rate allows the event.
     #[cold]
     fn throttle_event(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
-        if self.parties.get(conn).is_some() {
+        if self.clients.get(conn).is_some() {
             self.throttled
                 .insert(conn, DeferredMessage { is_charged: true, ..self.deferred_message(conn, text.to_vec()) });
             out.arm(conn, until);

@@ -1,4 +1,4 @@
-//! The activity relay's WebSocket clients (*parties*): their hellos, claims and requests (protocol §6).
+//! The activity relay's WebSocket clients: their hellos, claims and requests (protocol §6).
 
 pub mod claimed_sessions;
 pub mod clients;

@@ -18,58 +18,58 @@ use crate::relay::shared::Shared;
 impl Relay {
     /// Restores the claims of a client that has just sent its hello, and probes its earlier connections.
     pub(in crate::relay) fn on_client_connected(&mut self, out: &dyn Outbox, conn: ConnId) {
-        let Some(client) = self.parties.get(conn).and_then(|party| party.hello.as_ref()?.client_tag()) else { return };
+        let Some(tag) = self.clients.get(conn).and_then(|client| client.hello.as_ref()?.client_tag()) else { return };
         let now_ms = unix_millis(out.time_of_day());
         let (earlier, mut sessions) =
-            self.shared.counts.lapsed_claims.record_connection(client, (self.core, conn), now_ms);
+            self.shared.counts.lapsed_claims.record_connection(tag, (self.core, conn), now_ms);
         self.sent.extend(earlier.map(|(core, conn)| (core, RelayNotice::Probe(conn).into())));
         // An earlier connection has been given these claims, although their owners may not know that yet.
         if earlier.is_none() {
-            sessions.extend(self.shared.counts.unclaimed.sessions_for_client(client.key()));
+            sessions.extend(self.shared.counts.unclaimed.sessions_for_client(tag.key()));
         }
-        self.announce_client(client);
+        self.announce_client(tag);
         self.restore_claims(conn, sessions);
     }
 
     /// Remembers the claims of a connection that is ending. Call this before `WebSocketClients` withdraws them.
     pub(in crate::relay) fn on_client_disconnected(&mut self, out: &dyn Outbox, conn: ConnId) {
-        let Some(party) = self.parties.get(conn) else { return };
-        let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) else { return };
-        self.shared.counts.lapsed_claims.record_disconnect(client, (self.core, conn));
+        let Some(client) = self.clients.get(conn) else { return };
+        let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) else { return };
+        self.shared.counts.lapsed_claims.record_disconnect(tag, (self.core, conn));
         // In a cluster, every relay learns of the claims' end from the stream.
-        if party.claims.is_empty() || self.cluster.is_some() {
+        if client.claims.is_empty() || self.cluster.is_some() {
             return;
         }
-        let sessions: Vec<&str> = party.claims.iter_from(0).map(|(_, session)| session).collect();
-        self.sent.extend(offer_claims(&self.shared, out, client, &sessions));
+        let sessions: Vec<&str> = client.claims.iter_from(0).map(|(_, session)| session).collect();
+        self.sent.extend(offer_claims(&self.shared, out, tag, &sessions));
     }
 
     /// Restores offered claims. If their connection has moved or ended meanwhile, they lapse again.
     pub(in crate::relay) fn on_claim_offer(&mut self, out: &dyn Outbox, offer: ClaimOffer) {
-        let ClaimOffer { to: (_, conn), client, sessions } = offer;
-        if self.parties.get(conn).is_some() {
+        let ClaimOffer { to: (_, conn), client: tag, sessions } = offer;
+        if self.clients.get(conn).is_some() {
             self.restore_claims(conn, sessions);
         } else if self.cluster.is_none() {
             let sessions: Vec<&str> = sessions.iter().map(|session| &**session).collect();
-            self.sent.extend(offer_claims(&self.shared, out, &client, &sessions));
+            self.sent.extend(offer_claims(&self.shared, out, &tag, &sessions));
         }
     }
 
     /// Restores those claims that the connection's token still allows.
     pub(in crate::relay) fn restore_claims(&mut self, conn: ConnId, mut sessions: Vec<Arc<str>>) {
-        let Some(hello) = self.parties.get(conn).and_then(|party| party.hello.as_ref()) else { return };
+        let Some(hello) = self.clients.get(conn).and_then(|client| client.hello.as_ref()) else { return };
         if let Some(principal) = self.principals.get(conn) {
             let grants = &ActivityGrants::for_principal(principal).publish;
             let agent = hello.agent_name();
             sessions.retain(|session| grants.may_reveal_session(session, agent.as_deref()));
         }
-        self.parties.restore_claims(conn, &mut sessions);
+        self.clients.restore_claims(conn, &mut sessions);
         self.announce_claims(conn, sessions, true);
     }
 
     /// Tells the sessions' owners, or the cluster, of claims that no event has made.
     pub(super) fn announce_claims(&mut self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
-        let hello = self.parties.get(conn).and_then(|party| party.hello.as_ref());
+        let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
         let Some(hello) = hello.filter(|_| !sessions.is_empty()) else { return };
         if self.cluster.is_some() {
             return self.announce_claims_to_cluster(conn, sessions, restored);
@@ -84,12 +84,7 @@ impl Relay {
 }
 
 /// Remembers claims that have lost their connection. Returns the message that offers them to a newer one, if any.
-fn offer_claims(
-    shared: &Shared,
-    out: &dyn Outbox,
-    client: &ClientTag,
-    sessions: &[&str],
-) -> Option<(CoreId, RelayMail)> {
-    let offer = shared.counts.lapsed_claims.save_or_offer_claims(client, sessions, unix_millis(out.time_of_day()))?;
+fn offer_claims(shared: &Shared, out: &dyn Outbox, tag: &ClientTag, sessions: &[&str]) -> Option<(CoreId, RelayMail)> {
+    let offer = shared.counts.lapsed_claims.save_or_offer_claims(tag, sessions, unix_millis(out.time_of_day()))?;
     Some((offer.to.0, RelayNotice::ClaimsLapsed(offer).into()))
 }

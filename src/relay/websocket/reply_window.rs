@@ -68,7 +68,7 @@ impl Relay {
         if self.windows.has_pending(conn) {
             return self.reply_after_events(out, conn, frame);
         }
-        self.reader.push_frame(out, conn, &frame);
+        self.fanout.push_frame(out, conn, &frame);
         Flow::Continue
     }
 
@@ -90,7 +90,7 @@ impl Relay {
     /// Sends a connection's oldest pending reply. After the last one, continues with the input that waited.
     pub(in crate::relay) fn send_pending_reply(&mut self, out: &mut dyn Outbox, conn: ConnId, frame: &[u8]) {
         self.windows.bytes -= self.reply_footprint(frame);
-        let is_open = self.reader.push_frame(out, conn, frame);
+        let is_open = self.fanout.push_frame(out, conn, frame);
         let Some(window) = self.windows.by_conn.get_mut(conn) else { return };
         window.pending -= 1;
         if window.pending > 0 {

@@ -36,7 +36,7 @@ pub enum FrameRequest {
 pub struct RequestContext<'a> {
     pub shared: &'a Shared,
     pub consumers: &'a Consumers,
-    pub party: &'a WebSocketClient,
+    pub client: &'a WebSocketClient,
     pub conn: ConnId,
     pub now: Now,
     /// The client's read grants, if it has a scoped token.
@@ -66,7 +66,7 @@ impl RequestContext<'_> {
     }
 
     fn is_consumer(&self) -> bool {
-        self.party.hello.as_ref().is_some_and(|hello| hello.role.is_consumer())
+        self.client.hello.as_ref().is_some_and(|hello| hello.role.is_consumer())
     }
 
     fn validate_subscribe(&self, object: Value<'_>) -> FrameRequest {

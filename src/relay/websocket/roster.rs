@@ -70,13 +70,13 @@ impl ConnectionLists {
     pub fn advance(
         &mut self,
         sent: &mut RelayMailQueue,
-        parties: &WebSocketClients,
+        clients: &WebSocketClients,
         subscriptions: &dyn Fn(ConnId) -> usize,
     ) {
         if let Some(ask) = self.gatherings.start_next(self.shared.owners.cores()) {
             self.query_all_cores(sent, ask);
         }
-        if let Some((core, part)) = self.listings.step(parties.all(), subscriptions, self.shared.budgets.list_looks) {
+        if let Some((core, part)) = self.listings.step(clients.all(), subscriptions, self.shared.budgets.list_looks) {
             sent.push_back((core, RelayMail::Gathered(part)));
         }
     }

@@ -22,7 +22,7 @@ const SIBLING_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 impl Relay {
     /// Checks whether a claimant is alive, because another connection may have replaced it.
     pub(in crate::relay) fn probe_claimant(&self, out: &mut dyn Outbox, conn: ConnId) {
-        if self.parties.get(conn).is_some_and(|party| !party.claims.is_empty() || !party.suspended.is_empty()) {
+        if self.clients.get(conn).is_some_and(|client| !client.claims.is_empty() || !client.suspended.is_empty()) {
             out.probe_peer(conn);
         }
     }
@@ -30,52 +30,52 @@ impl Relay {
     /// Probes a claimant, because another connection has published to one of its sessions.
     pub(in crate::relay) fn probe_contested_claimant(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         // A stall of the core delays the probe's result.
-        self.parties.mark_claims_contested(conn, out.now().after(2 * PROBE_TIME));
+        self.clients.mark_claims_contested(conn, out.now().after(2 * PROBE_TIME));
         self.probe_claimant(out, conn);
     }
 
     /// Suspends or resumes a client's claims, according to whether it is silent.
     pub(in crate::relay) fn check_client_silence(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        let Some(party) = self.parties.get(conn) else { return };
+        let Some(client) = self.clients.get(conn) else { return };
         let is_silent = out.out().is_silent(conn);
-        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) {
-            self.shared.counts.siblings.set_silent(client, party.serial, is_silent);
+        if let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) {
+            self.shared.counts.siblings.set_silent(tag, client.serial, is_silent);
         }
         if !is_silent {
             return self.resume_claims(conn);
         }
-        if party.claims.is_empty() {
+        if client.claims.is_empty() {
             // A subscriber without a claim is taken for a consumer, which the idle timeout disconnects.
-            if party.suspended.is_empty() && !self.reader.subscriptions().for_connection(conn).is_empty() {
+            if client.suspended.is_empty() && !self.fanout.subscriptions().for_connection(conn).is_empty() {
                 out.outbox().tolerate_silence(conn, false);
             }
-        } else if self.keeps_claims_while_silent(out.out(), party) {
+        } else if self.keeps_claims_while_silent(out.out(), client) {
             let recheck_at = out.out().now().after(SIBLING_CHECK_INTERVAL);
             out.outbox().arm(conn, recheck_at);
         } else {
             self.on_client_disconnected(out.out(), conn);
             // A withdrawal must not overtake the event that made the claim.
             self.flush_websocket_events(out);
-            self.parties.suspend_claims(conn, &mut self.sent);
+            self.clients.suspend_claims(conn, &mut self.sent);
             self.send_outgoing(out);
         }
     }
 
-    fn keeps_claims_while_silent(&self, out: &dyn Outbox, party: &WebSocketClient) -> bool {
-        let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) else { return false };
+    fn keeps_claims_while_silent(&self, out: &dyn Outbox, client: &WebSocketClient) -> bool {
+        let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) else { return false };
         let now_ms = unix_millis(out.time_of_day());
-        party.contested_until.is_due(out.now()) && self.shared.counts.siblings.has_sibling(client, party.serial, now_ms)
+        client.contested_until.is_due(out.now()) && self.shared.counts.siblings.has_sibling(tag, client.serial, now_ms)
     }
 
     /// Gives a client its suspended claims back, exactly as they were.
     #[cold]
     pub(super) fn resume_claims(&mut self, conn: ConnId) {
-        let Some(party) = self.parties.resume_claims(conn) else { return };
-        if let Some(client) = party.hello.as_ref().and_then(|hello| hello.client_tag()) {
-            self.shared.counts.lapsed_claims.record_reactivation(client, (self.core, conn));
+        let Some(client) = self.clients.resume_claims(conn) else { return };
+        if let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) {
+            self.shared.counts.lapsed_claims.record_reactivation(tag, (self.core, conn));
         }
-        let sessions = party.claims.iter_from(0).map(|(_, session)| Arc::from(session));
-        let (restored, regular) = sessions.partition(|session: &Arc<str>| party.claims.is_restored(session));
+        let sessions = client.claims.iter_from(0).map(|(_, session)| Arc::from(session));
+        let (restored, regular) = sessions.partition(|session: &Arc<str>| client.claims.is_restored(session));
         self.announce_claims(conn, restored, true);
         self.announce_claims(conn, regular, false);
     }

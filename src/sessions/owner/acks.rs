@@ -17,8 +17,8 @@ use crate::sessions::pending::{Nack, Pending, PendingKey};
 const ENTRIES_PER_DELIVERY: usize = 64;
 
 /// Settles the event that an ack names, whatever its attempt. An ack that comes too late removes the dead letter.
-pub(super) fn acknowledge(desk: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>) {
+    let Some(session) = state.book.get_mut(of) else { return };
     let event = target.event_id;
     let mut settled = session.deliveries.apply_ack(target);
     if settled.is_empty() && live_streams::begin_attempts_before_ack(session, target, at) {
@@ -27,19 +27,19 @@ pub(super) fn acknowledge(desk: &mut OwnerState, at: Moment, of: SessionRef, tar
     session.deliveries.record_late_response(target, settled.is_empty(), at.now);
     if settled.is_empty() {
         // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
-        desk.spent += desk.ledger.waiting() / ENTRIES_PER_DELIVERY;
-        for key in desk.ledger.deliveries_with_unstored_ack(of, event) {
-            rows::delete_pending_edits(session, key).for_each(|edit| desk.ledger.add_edit(edit, None));
-            desk.ledger.add_waiting_entry(LedgerEntry::SettledAgain(of, key));
+        state.spent += state.ledger.waiting() / ENTRIES_PER_DELIVERY;
+        for key in state.ledger.deliveries_with_unstored_ack(of, event) {
+            rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_edit(edit, None));
+            state.ledger.add_waiting_entry(LedgerEntry::SettledAgain(of, key));
         }
     }
     // The counter covers dead letters that are not written yet.
-    if settled.is_empty() && (desk.ledger.has_dead_letters() || desk.metrics.session_dead_letters.value() > 0) {
+    if settled.is_empty() && (state.ledger.has_dead_letters() || state.metrics.session_dead_letters.value() > 0) {
         let name = session.name.clone();
         let tenant = session.tenant.clone();
         let event_id = event.to_owned();
         if let Some(sequence) = target.sequence {
-            desk.ledger.add_delivery_edit(DeliveryEdit::AcknowledgeDeadLetter {
+            state.ledger.add_delivery_edit(DeliveryEdit::AcknowledgeDeadLetter {
                 session: name,
                 tenant,
                 event_id,
@@ -51,27 +51,27 @@ pub(super) fn acknowledge(desk: &mut OwnerState, at: Moment, of: SessionRef, tar
             let edit = Edit::AcknowledgeDeadLetters { session, tenant, event_id };
             // Only `keep` guarantees that the edit is written after the dead letter, but its edits pile up while the
             // store fails.
-            if desk.ledger.can_accept_edits() {
-                desk.ledger.add_retried_edit(edit)
+            if state.ledger.can_accept_edits() {
+                state.ledger.add_retried_edit(edit)
             } else {
-                desk.ledger.add_edit(edit, None)
+                state.ledger.add_edit(edit, None)
             }
         }
     }
-    desk.spent += settled.len();
+    state.spent += settled.len();
     for (key, before) in settled {
         session.deliveries.record_ack_or_nack(&before, at.now);
         session.deliveries.record_attempt_outcome(&before, false, at.now);
-        rows::delete_pending_edits(session, key).for_each(|edit| desk.ledger.add_edit(edit, None));
-        desk.ledger.add_waiting_entry(LedgerEntry::Settled(of, key, before));
-        desk.metrics.session_acknowledged.increment();
+        rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_edit(edit, None));
+        state.ledger.add_waiting_entry(LedgerEntry::Settled(of, key, before));
+        state.metrics.session_acknowledged.increment();
     }
-    update_stall_timeout(desk, at, of);
+    update_stall_timeout(state, at, of);
 }
 
 /// Renews the lease on the task that a progress event names. Notes in the event's receipt if the lease is lost.
-pub(super) fn renew_lease(desk: &mut OwnerState, at: Moment, of: SessionRef, progress: &SessionEvent) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, progress: &SessionEvent) {
+    let Some(session) = state.book.get_mut(of) else { return };
     let [causation_id, task_id] = [EventMember::CausationId, EventMember::TaskId].map(|member| progress.member(member));
     if causation_id.or(task_id).is_none() {
         return;
@@ -79,7 +79,7 @@ pub(super) fn renew_lease(desk: &mut OwnerState, at: Moment, of: SessionRef, pro
     let worker = control::worker_name(progress).map(|name| session.viewers.worker_id_by_name(&name));
     let report = ProgressReport { causation_id, task_id, attempt: control::parse_attempt_number(progress), worker };
     let renewal = session.deliveries.renew_leases(report, at.now);
-    desk.spent += renewal.examined;
+    state.spent += renewal.examined;
     if let Some(worker) = worker.flatten() {
         session.deliveries.record_worker_activity(worker, at.now);
     } else if worker.is_none() && !renewal.is_held {
@@ -97,24 +97,24 @@ pub(super) fn renew_lease(desk: &mut OwnerState, at: Moment, of: SessionRef, pro
         progress.receipt().mark_lost_lease();
     }
     if renewal.examined > 0 {
-        update_stall_timeout(desk, at, of);
+        update_stall_timeout(state, at, of);
     }
 }
 
 /// Turns the stall timeout of a session's streams off while its client works through a backlog, and back on afterwards.
-fn update_stall_timeout(desk: &mut OwnerState, at: Moment, of: SessionRef) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+fn update_stall_timeout(state: &mut OwnerState, at: Moment, of: SessionRef) {
+    let Some(session) = state.book.get_mut(of) else { return };
     let has_backlog = !session.deliveries.is_empty();
     if session.viewers.update_backlog(has_backlog, at.now) {
         for (stream, _) in session.viewers.sorted_by_worker() {
-            desk.book.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(has_backlog));
+            state.book.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(has_backlog));
         }
     }
 }
 
 /// Fails the attempt that a nack names.
-pub(super) fn handle_nack(desk: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>, nack: &Nack) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>, nack: &Nack) {
+    let Some(session) = state.book.get_mut(of) else { return };
     live_streams::begin_attempts_before_ack(session, target, at);
     let refused = session.deliveries.apply_nack(target, nack, at.now);
     session.deliveries.record_late_response(target, refused.is_empty(), at.now);
@@ -127,7 +127,7 @@ pub(super) fn handle_nack(desk: &mut OwnerState, at: Moment, of: SessionRef, tar
         let attempts = before.attempts();
         let at_ms = before.last_attempt_ms().unwrap_or(unix_millis(at.time));
         let edit = Edit::Attempt { session, sequence, subscription, attempts, at_ms };
-        desk.ledger.add_edit(edit, Some(LedgerEntry::Refused(of, key, before)));
+        state.ledger.add_edit(edit, Some(LedgerEntry::Refused(of, key, before)));
         let at_ms = unix_millis(at.time);
         let error = nack.error.to_string();
         let row = RejectionRow {
@@ -139,33 +139,33 @@ pub(super) fn handle_nack(desk: &mut OwnerState, at: Moment, of: SessionRef, tar
             error,
             retryable: nack.retryable,
         };
-        desk.ledger.add_edit(Edit::Reject(row), None);
+        state.ledger.add_edit(Edit::Reject(row), None);
     }
 }
 
 /// Removes a delivery whose creation was rolled back or whose repeated ack was stored. Returns whether it was pending.
-pub fn untrack(desk: &mut OwnerState, of: SessionRef, key: PendingKey) -> bool {
-    let session = desk.book.get_mut(of);
+pub fn untrack(state: &mut OwnerState, of: SessionRef, key: PendingKey) -> bool {
+    let session = state.book.get_mut(of);
     let was_pending = session.is_some_and(|session| session.deliveries.remove(key).is_some());
     if was_pending {
-        desk.book.refresh_session(of);
+        state.book.refresh_session(of);
     }
     was_pending
 }
 
 /// Rolls back a nack, unless another attempt has begun since.
-pub fn undo_nack(desk: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
-    let now = desk.book.get(of).and_then(|session| session.deliveries.get(key));
+pub fn undo_nack(state: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
+    let now = state.book.get(of).and_then(|session| session.deliveries.get(key));
     if now.is_some_and(|now| now.attempts() == before.attempts()) {
-        restore_delivery(desk, at, of, key, before);
+        restore_delivery(state, at, of, key, before);
     }
 }
 
 /// Restores a delivery's previous state, if its subscription still exists.
-pub fn restore_delivery(desk: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
-    let session = desk.book.get_mut(of);
+pub fn restore_delivery(state: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
+    let session = state.book.get_mut(of);
     if let Some(session) = session.filter(|session| session.subscriptions.contains_key(&key.subscription)) {
         session.deliveries.restore(key, before, at.now);
-        desk.book.refresh_session(of);
+        state.book.refresh_session(of);
     }
 }

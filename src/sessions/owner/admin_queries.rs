@@ -23,34 +23,34 @@ const PENDING_AT_A_TIME: usize = 256;
 /// Replies to an admin query from the core `from`. If it deletes a subscription, returns the ending, which replies
 /// later.
 pub fn handle_admin_query(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     sent: &mut Outbound,
     from: CoreId,
     ask: &AdminQuery,
 ) -> Option<SessionEnding> {
     let part = match ask {
-        AdminQuery::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(desk, at, ask)),
-        AdminQuery::List(ask) => AdminPart::List(list_subscriptions(desk, ask)),
-        AdminQuery::Redrive { letter, is_afresh } => match redrive(desk, at, letter, *is_afresh) {
+        AdminQuery::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(state, at, ask)),
+        AdminQuery::List(ask) => AdminPart::List(list_subscriptions(state, ask)),
+        AdminQuery::Redrive { letter, is_afresh } => match redrive(state, at, letter, *is_afresh) {
             Some(subscriptions @ 1..) => {
-                desk.ledger.await_commit(CommitWaiter::Redrive { core: from, subscriptions });
+                state.ledger.await_commit(CommitWaiter::Redrive { core: from, subscriptions });
                 return None;
             }
             taken => AdminPart::Redriven(taken),
         },
         AdminQuery::Unsubscribe(id, tenant) => {
-            let first = desk.subscribers.by_id().iter_from(tenant.as_deref(), id.clone()).next();
+            let first = state.subscribers.by_id().iter_from(tenant.as_deref(), id.clone()).next();
             match first.filter(|(found, _)| *found == id).map(|(_, found)| found) {
                 None => AdminPart::Unsubscribed(Some(false)),
-                Some(_) if !desk.ledger.can_accept_edits() => AdminPart::Unsubscribed(None),
-                Some(found) if updates::withdraw_superseded(desk, found, id) => {
-                    desk.ledger.add_waiting_entry(LedgerEntry::Unsubscribed(from));
+                Some(_) if !state.ledger.can_accept_edits() => AdminPart::Unsubscribed(None),
+                Some(found) if updates::withdraw_superseded(state, found, id) => {
+                    state.ledger.add_waiting_entry(LedgerEntry::Unsubscribed(from));
                     return None;
                 }
                 Some(found) => {
                     let fault = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription deleted");
-                    let ending = SessionEnding::of_subscriptions(desk, found.session, vec![found.number], &fault);
+                    let ending = SessionEnding::of_subscriptions(state, found.session, vec![found.number], &fault);
                     return Some(ending.with_admin_reply_to(from));
                 }
             }
@@ -60,13 +60,13 @@ pub fn handle_admin_query(
     None
 }
 
-fn list_deliveries(desk: &OwnerState, at: Moment, ask: &ListRequest) -> ListPart {
-    let busy = desk.book.busy_sessions();
+fn list_deliveries(state: &OwnerState, at: Moment, ask: &ListRequest) -> ListPart {
+    let busy = state.book.busy_sessions();
     let tenant = ask.tenant.as_deref();
     let number = |start: usize| u64::from_str_radix(ask.after.as_ref()?.get(start..start + 16)?, 16).ok();
     let mut part = ListPart::with_total(busy.total(tenant) as u64);
     let sessions = busy.sessions().iter_from(tenant, number(0).zip(number(16)).unwrap_or_default());
-    for session in sessions.filter_map(|(_, of)| desk.book.get(of)) {
+    for session in sessions.filter_map(|(_, of)| state.book.get(of)) {
         if !list_pending(at, ask, &session_list_key(session), session, &mut part) {
             break;
         }
@@ -74,12 +74,12 @@ fn list_deliveries(desk: &OwnerState, at: Moment, ask: &ListRequest) -> ListPart
     part
 }
 
-fn list_subscriptions(desk: &OwnerState, ask: &ListRequest) -> ListPart {
+fn list_subscriptions(state: &OwnerState, ask: &ListRequest) -> ListPart {
     let after = ask.after.as_deref().unwrap_or_default();
-    let all = desk.subscribers.by_id().iter_from(ask.tenant.as_deref(), after.into());
+    let all = state.subscribers.by_id().iter_from(ask.tenant.as_deref(), after.into());
     let mut part = ListPart::default();
     for (id, of) in all.filter(|(id, _)| ***id != *after) {
-        let Some(session) = desk.book.get(of.session) else { continue };
+        let Some(session) = state.book.get(of.session) else { continue };
         if session.superseded.iter().any(|request| *request.id == **id) {
             continue;
         }
@@ -91,14 +91,14 @@ fn list_subscriptions(desk: &OwnerState, ask: &ListRequest) -> ListPart {
 }
 
 /// Redrives a dead letter. Returns how many subscriptions received it, or `None` if it cannot be stored.
-fn redrive(desk: &mut OwnerState, at: Moment, letter: &DeadLetterRow, is_afresh: bool) -> Option<usize> {
+fn redrive(state: &mut OwnerState, at: Moment, letter: &DeadLetterRow, is_afresh: bool) -> Option<usize> {
     let payload = std::str::from_utf8(&letter.payload).ok();
     let payload = payload.and_then(|payload| json::value_at(payload, 0));
     let original = payload.and_then(|payload| payload.non_null_member("original_event"));
-    let Some(event) = original.and_then(|event| desk.announcer.parse_trusted(event.text.as_bytes())) else {
+    let Some(event) = original.and_then(|event| state.announcer.parse_trusted(event.text.as_bytes())) else {
         return Some(0);
     };
-    routing::redrive(desk, at, &event, letter, is_afresh)
+    routing::redrive(state, at, &event, letter, is_afresh)
 }
 
 /// Returns a session's list key, which sorts by age.

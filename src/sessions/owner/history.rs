@@ -51,15 +51,15 @@ pub enum IdLookup {
 }
 
 /// Reads the event with this sequence.
-pub fn read_event(desk: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
-    if desk.book.get(of).is_some_and(|session| session.held.is_withdrawn(sequence)) {
+pub fn read_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
+    if state.book.get(of).is_some_and(|session| session.held.is_withdrawn(sequence)) {
         return LogRead::Missing;
     }
     let mut text = Vec::new();
-    let note = desk.book.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
+    let note = state.book.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
     let (mode, expires) = match note {
         Some((mode, expires_at)) => (mode, Some(expires_at)),
-        None => match fetch_stored_event(desk, of, sequence) {
+        None => match fetch_stored_event(state, of, sequence) {
             Ok(Some(row)) => {
                 text.extend_from_slice(&row.posted);
                 (DeliveryMode::from_wire_name(&row.mode).unwrap_or_default(), None)
@@ -68,7 +68,7 @@ pub fn read_event(desk: &mut OwnerState, at: Moment, of: SessionRef, sequence: u
             Err(QueryInFlight) => return LogRead::Loading,
         },
     };
-    let Some(event) = desk.announcer.parse_trusted(&text) else { return LogRead::Missing };
+    let Some(event) = state.announcer.parse_trusted(&text) else { return LogRead::Missing };
     // The database stores no monotonic deadline, so it is computed again from the event.
     let expires_at: Option<Deadline> = expires.unwrap_or_else(|| expires_at(&event, at));
     let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
@@ -77,22 +77,26 @@ pub fn read_event(desk: &mut OwnerState, at: Moment, of: SessionRef, sequence: u
 
 /// Returns whether the stored log has no event at a cursor's sequence, although it has older ones. The event was then
 /// lost in a crash or a restore. Returns `None` during a database read.
-pub(super) fn is_sequence_skipped(desk: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> Option<bool> {
-    if !desk.book.get(of).is_some_and(|session| (session.oldest()..session.begins).contains(&sequence)) {
+pub(super) fn is_sequence_skipped(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> Option<bool> {
+    if !state.book.get(of).is_some_and(|session| (session.oldest()..session.begins).contains(&sequence)) {
         return Some(false);
     }
-    match read_event(desk, at, of, sequence) {
+    match read_event(state, at, of, sequence) {
         LogRead::Available(_) => Some(false),
         // The relay itself uses the sequence just before an event as a cursor.
-        LogRead::Missing => Some(next_sequence(desk, of, sequence) > sequence + 1),
+        LogRead::Missing => Some(next_sequence(state, of, sequence) > sequence + 1),
         LogRead::Loading => None,
     }
 }
 
 /// Returns an event from the cached query result, or starts a query.
-fn fetch_stored_event(desk: &mut OwnerState, of: SessionRef, sequence: u64) -> Result<Option<EventRow>, QueryInFlight> {
+fn fetch_stored_event(
+    state: &mut OwnerState,
+    of: SessionRef,
+    sequence: u64,
+) -> Result<Option<EventRow>, QueryInFlight> {
     // A future sequence must not be cached as missing.
-    let Some(session) = desk.book.get_mut(of).filter(|session| sequence < session.log.next()) else { return Ok(None) };
+    let Some(session) = state.book.get_mut(of).filter(|session| sequence < session.log.next()) else { return Ok(None) };
     if session.fetched.is_coming {
         return Err(QueryInFlight);
     }
@@ -103,16 +107,17 @@ fn fetch_stored_event(desk: &mut OwnerState, of: SessionRef, sequence: u64) -> R
     let sequences = sequence..session.log.first().max(sequence + 1);
     let session = session.incarnation;
     let bytes_max = FETCHED_BYTES;
-    desk.ledger
+    state
+        .ledger
         .query_store(DeliveryQuery::Events { session, sequences: sequences.clone(), bytes_max }, (of, sequences));
     Err(QueryInFlight)
 }
 
 /// Returns the next sequence that may hold an event, after `sequence` has been read. A crash leaves a gap of billions.
 #[must_use]
-pub fn next_sequence(desk: &OwnerState, of: SessionRef, sequence: u64) -> u64 {
+pub fn next_sequence(state: &OwnerState, of: SessionRef, sequence: u64) -> u64 {
     let next = sequence + 1;
-    let Some(session) = desk.book.get(of).filter(|session| next < session.log.first()) else { return next };
+    let Some(session) = state.book.get(of).filter(|session| next < session.log.first()) else { return next };
     let FetchedEvents { sequences, rows, .. } = &session.fetched;
     if !sequences.contains(&sequence) {
         return next;
@@ -122,11 +127,11 @@ pub fn next_sequence(desk: &OwnerState, of: SessionRef, sequence: u64) -> u64 {
 }
 
 /// Finds the oldest event with this id in a session's log.
-pub fn find_event_by_id(desk: &mut OwnerState, at: Moment, of: SessionRef, id: &str) -> IdLookup {
-    let alike: Vec<u64> = desk.book.sequences_for_event_id(of, id).collect();
+pub fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRef, id: &str) -> IdLookup {
+    let alike: Vec<u64> = state.book.sequences_for_event_id(of, id).collect();
     let has_this_id = |posted| matches!(posted, LogRead::Available(logged) if logged.event.id() == id);
-    let in_memory = alike.into_iter().find(|sequence| has_this_id(read_event(desk, at, of, *sequence)));
-    let Some(session) = desk.book.get_mut(of) else { return IdLookup::NotFound };
+    let in_memory = alike.into_iter().find(|sequence| has_this_id(read_event(state, at, of, *sequence)));
+    let Some(session) = state.book.get_mut(of) else { return IdLookup::NotFound };
     if session.oldest() == session.log.first() {
         return in_memory.map_or(IdLookup::NotFound, IdLookup::At);
     }
@@ -138,7 +143,7 @@ pub fn find_event_by_id(desk: &mut OwnerState, at: Moment, of: SessionRef, id: &
             session.fetched =
                 FetchedEvents { is_coming: true, sought: Some((id.to_owned(), None)), ..FetchedEvents::default() };
             let question = DeliveryQuery::SequenceOf { session: session.incarnation, event_id: id.to_owned() };
-            desk.ledger.query_store(question, (of, 0..0));
+            state.ledger.query_store(question, (of, 0..0));
             IdLookup::Loading
         }
     }
@@ -146,13 +151,13 @@ pub fn find_event_by_id(desk: &mut OwnerState, at: Moment, of: SessionRef, id: &
 
 /// Caches a query's result. Returns its session, unless the query failed or the session is gone.
 pub fn on_query_result(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     token: u64,
     found: Option<QueryResult>,
 ) -> Option<SessionRef> {
-    let (of, asked) = desk.ledger.take_query_context(token)?;
-    let session = desk.book.get_mut(of)?;
+    let (of, asked) = state.ledger.take_query_context(token)?;
+    let session = state.book.get_mut(of)?;
     match found {
         Some(QueryResult::Sequence(found)) => {
             let sought = session.fetched.sought.take().map(|(id, _)| (id, found));
@@ -166,7 +171,7 @@ pub fn on_query_result(
         // A failed read does not show that the events are gone.
         Some(QueryResult::DeadLetters { .. } | QueryResult::Count(_)) | None => {
             session.fetched.again_at = Some(at.now.after(READ_RETRY_DELAY));
-            desk.book.refresh_session(of);
+            state.book.refresh_session(of);
             return None;
         }
     }
@@ -174,8 +179,8 @@ pub fn on_query_result(
 }
 
 /// Clears a failed query once its retry is due, so that the next read repeats it. Returns whether it did.
-pub fn retry_failed_read(desk: &mut OwnerState, at: Moment, of: SessionRef) -> bool {
-    let Some(session) = desk.book.get_mut(of) else { return false };
+pub fn retry_failed_read(state: &mut OwnerState, at: Moment, of: SessionRef) -> bool {
+    let Some(session) = state.book.get_mut(of) else { return false };
     let is_time = session.fetched.again_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_time {
         session.fetched = FetchedEvents::default();
@@ -184,11 +189,11 @@ pub fn retry_failed_read(desk: &mut OwnerState, at: Moment, of: SessionRef) -> b
 }
 
 /// Removes the pending deliveries of an event that is no longer retained.
-pub fn drop_deliveries(desk: &mut OwnerState, of: SessionRef, sequence: u64) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+pub fn drop_deliveries(state: &mut OwnerState, of: SessionRef, sequence: u64) {
+    let Some(session) = state.book.get_mut(of) else { return };
     for key in session.deliveries.page(PendingKey { sequence, subscription: 0 }, sequence, usize::MAX) {
         session.deliveries.remove(key);
-        rows::delete_pending_edits(session, key).for_each(|edit| desk.ledger.add_retried_edit(edit));
+        rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_retried_edit(edit));
     }
 }
 

@@ -34,17 +34,17 @@ use crate::sessions::relay_events;
 /// # Errors
 /// Too many sessions are open, the name is ambiguous without a tenant, or the default session is given a tenant.
 pub fn open(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     wanted: &SessionName,
     heartbeat: Option<Duration>,
 ) -> Result<SessionRef, PostRejection> {
-    open_with_version(desk, at, wanted, heartbeat, None)
+    open_with_version(state, at, wanted, heartbeat, None)
 }
 
 /// Opens a session like [`open`], in the envelope version that its client asks for.
 pub(super) fn open_with_version(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     wanted: &SessionName,
     heartbeat: Option<Duration>,
@@ -56,98 +56,98 @@ pub(super) fn open_with_version(
             message: "tenant_id: not allowed for the default session \"local\"".into(),
         });
     }
-    let dormant = desk.book.dormant_candidates(wanted);
+    let dormant = state.book.dormant_candidates(wanted);
     if dormant.len() > 1 {
         let message = "tenant_id: required, because several tenants have a timed-out session of this name".into();
         return Err(PostRejection { status: 400, message });
     }
-    if !desk.shared.open_session() {
+    if !state.shared.open_session() {
         return Err(PostRejection {
             status: 503,
             message: "AEP_SESSION_MAX_OPEN: too many open sessions; retry later".into(),
         });
     }
     let opened = if let Some(&of) = dormant.first() {
-        if let Some(session) = desk.book.get_mut(of) {
+        if let Some(session) = state.book.get_mut(of) {
             session.last_client = at.now;
             session.last_traffic = at.now;
             session.stays_until = Deadline(0);
             session.heartbeat = heartbeat.unwrap_or(session.heartbeat);
         }
-        desk.book.reopen(of);
+        state.book.reopen(of);
         of
     } else {
-        let heartbeat = heartbeat.unwrap_or(desk.shared.limits.session_heartbeat);
-        desk.book.insert(OpenSession::new(wanted.clone(), heartbeat, 1, at))
+        let heartbeat = heartbeat.unwrap_or(state.shared.limits.session_heartbeat);
+        state.book.insert(OpenSession::new(wanted.clone(), heartbeat, 1, at))
     };
-    save_session(desk, opened);
-    if !version.is_some_and(|version| set_version(desk, at, opened, version)) {
-        announce_ready(desk, at, opened);
+    save_session(state, opened);
+    if !version.is_some_and(|version| set_version(state, at, opened, version)) {
+        announce_ready(state, at, opened);
     }
     Ok(opened)
 }
 
 /// Changes a session's envelope version and emits `session.ready`. Returns false if the version is the same.
-pub(super) fn set_version(desk: &mut OwnerState, at: Moment, of: SessionRef, version: EnvelopeVersion) -> bool {
-    let Some(session) = desk.book.get_mut(of) else { return false };
+pub(super) fn set_version(state: &mut OwnerState, at: Moment, of: SessionRef, version: EnvelopeVersion) -> bool {
+    let Some(session) = state.book.get_mut(of) else { return false };
     session.is_version_chosen = true;
     if session.version == version {
         return false;
     }
     session.version = version;
     session.is_version_unsaved = true;
-    save_session(desk, of);
-    announce_ready(desk, at, of);
+    save_session(state, of);
+    announce_ready(state, at, of);
     true
 }
 
-pub(crate) fn announce_ready(desk: &mut OwnerState, at: Moment, of: SessionRef) {
-    let Some(payload) = desk.book.get(of).map(|session| capabilities(desk, session)) else { return };
-    routing::queue_relay_event(desk, at, of, "session.ready", None, &payload);
+pub(crate) fn announce_ready(state: &mut OwnerState, at: Moment, of: SessionRef) {
+    let Some(payload) = state.book.get(of).map(|session| capabilities(state, session)) else { return };
+    routing::queue_relay_event(state, at, of, "session.ready", None, &payload);
 }
 
 /// Stores a session's state in the background. While the store fails this is skipped, as the edits would pile up.
-pub(super) fn save_session(desk: &mut OwnerState, of: SessionRef) {
-    let Some(session) = desk.book.get_mut(of).filter(|_| desk.ledger.can_accept_edits()) else { return };
+pub(super) fn save_session(state: &mut OwnerState, of: SessionRef) {
+    let Some(session) = state.book.get_mut(of).filter(|_| state.ledger.can_accept_edits()) else { return };
     if session.reserved == 0 {
         session.reserved = session.log.next() + SEQUENCES_RESERVED;
     }
-    rows::session_and_state_edits(session).into_iter().for_each(|edit| desk.ledger.add_retried_edit(edit));
+    rows::session_and_state_edits(session).into_iter().for_each(|edit| state.ledger.add_retried_edit(edit));
     if std::mem::take(&mut session.is_version_unsaved) {
-        desk.ledger.add_retried_edit(Edit::SaveSubscription(rows::envelope_version_row(session)));
+        state.ledger.add_retried_edit(Edit::SaveSubscription(rows::envelope_version_row(session)));
     }
 }
 
 /// Returns the payload that describes a session's capabilities.
 #[must_use]
-pub fn capabilities(desk: &OwnerState, session: &OpenSession) -> Vec<u8> {
+pub fn capabilities(state: &OwnerState, session: &OpenSession) -> Vec<u8> {
     relay_events::versioned_capabilities_payload(
         session.version,
         &session.name,
         session.heartbeat,
-        desk.shared.limits.body_bytes_max,
+        state.shared.limits.body_bytes_max,
     )
 }
 
 /// Changes a session's heartbeat interval and emits `capabilities.changed`, unless the interval is the same.
-pub fn set_heartbeat(desk: &mut OwnerState, at: Moment, sent: &mut Outbound, of: SessionRef, interval: Duration) {
-    let Some(session) = desk.book.get_mut(of).filter(|session| session.heartbeat != interval) else { return };
+pub fn set_heartbeat(state: &mut OwnerState, at: Moment, sent: &mut Outbound, of: SessionRef, interval: Duration) {
+    let Some(session) = state.book.get_mut(of).filter(|session| session.heartbeat != interval) else { return };
     session.heartbeat = interval;
     let cores = session.viewers.cores();
     sent.extend(cores.iter().map(|core| (core, SessionMail::Heartbeat { session: of, interval })));
-    save_session(desk, of);
-    if let Some(session) = desk.book.get(of) {
-        let payload = capabilities(desk, session);
-        routing::queue_relay_event(desk, at, of, "capabilities.changed", None, &payload);
+    save_session(state, of);
+    if let Some(session) = state.book.get(of) {
+        let payload = capabilities(state, session);
+        routing::queue_relay_event(state, at, of, "capabilities.changed", None, &payload);
     }
 }
 
 /// Returns a session's final event if its grace period or idle timeout has expired.
 #[must_use]
-pub fn final_event_if_timed_out(desk: &mut OwnerState, at: Moment, of: SessionRef) -> Option<SessionEvent> {
-    let session = desk.book.get(of).filter(|session| !session.has_ended() && session.dormancy.is_none())?;
+pub fn final_event_if_timed_out(state: &mut OwnerState, at: Moment, of: SessionRef) -> Option<SessionEvent> {
+    let session = state.book.get(of).filter(|session| !session.has_ended() && session.dormancy.is_none())?;
     let is_due = |deadline: Option<Deadline>| deadline.is_some_and(|deadline| deadline.is_due(at.now));
-    let limits = &desk.shared.limits;
+    let limits = &state.shared.limits;
     let (kind, fault) = if is_due(session.grace_deadline(limits)) {
         (
             "session.closed",
@@ -162,7 +162,7 @@ pub fn final_event_if_timed_out(desk: &mut OwnerState, at: Moment, of: SessionRe
         return None;
     };
     let payload = relay_events::session_error(&session.name, &fault);
-    Some(desk.announcer.event(kind, &session.name, None, &payload, at.time))
+    Some(state.announcer.event(kind, &session.name, None, &payload, at.time))
 }
 
 /// The work of ending some subscriptions, and possibly their session.
@@ -185,40 +185,41 @@ impl SessionEnding {
     /// Starts ending a session. `last` is its final event.
     #[must_use]
     pub fn of_session(
-        desk: &mut OwnerState,
+        state: &mut OwnerState,
         at: Moment,
         of: SessionRef,
         end: SessionEnd,
         last: Arc<SessionEvent>,
     ) -> Self {
-        let open = desk.book.get(of).filter(|session| !session.is_local() && session.dormancy.is_none());
+        let open = state.book.get(of).filter(|session| !session.is_local() && session.dormancy.is_none());
         if let Some(session) = open.filter(|session| session.reserved > 0) {
             let name = session.name.to_string();
             let is_closed = end == SessionEnd::Closed;
             let row = EndedSessionRow { name, is_closed, ended_at_ms: unix_millis(at.time) };
-            desk.ledger.add_retried_edit(Edit::SaveEndedSession(row));
+            state.ledger.add_retried_edit(Edit::SaveEndedSession(row));
         }
-        desk.book.end(of, end, at.now);
+        state.book.end(of, end, at.now);
         // This includes subscriptions that are already ending, because the session must outlast them.
-        let numbers = desk.book.get(of).into_iter().flat_map(|session| session.subscriptions.keys().copied()).collect();
+        let numbers =
+            state.book.get(of).into_iter().flat_map(|session| session.subscriptions.keys().copied()).collect();
         let fault = match end {
             SessionEnd::Closed => SessionProtocolError::new(ErrorCode::SessionClosed, "session closed"),
             SessionEnd::Left => SessionProtocolError::new(ErrorCode::SessionError, "consumer disconnected"),
         };
-        Self { last: Some(last), ..Self::of_subscriptions(desk, of, numbers, &fault) }
+        Self { last: Some(last), ..Self::of_subscriptions(state, of, numbers, &fault) }
     }
 
     /// Starts ending subscriptions. They stop matching at once.
     #[must_use]
     pub fn of_subscriptions(
-        desk: &mut OwnerState,
+        state: &mut OwnerState,
         of: SessionRef,
         numbers: Vec<u32>,
         fault: &SessionProtocolError,
     ) -> Self {
         for &number in &numbers {
-            desk.subscribers.remove(&desk.book, SubscriptionRef { session: of, number });
-            let Some(session) = desk.book.get_mut(of) else { break };
+            state.subscribers.remove(&state.book, SubscriptionRef { session: of, number });
+            let Some(session) = state.book.get_mut(of) else { break };
             session.deliveries.stop_queue(number);
             if let Some(ended) = session.subscriptions.get_mut(&number) {
                 ended.is_over = true;
@@ -243,23 +244,23 @@ impl SessionEnding {
     }
 
     /// Turns pending deliveries into dead letters, within the work limit `left`. Returns whether all are done.
-    pub fn advance(&mut self, desk: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
+    pub fn advance(&mut self, state: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
         let of = self.session;
         while let Some(&number) = self.subscriptions.last() {
-            let Some(session) = desk.book.get(of) else { return true };
+            let Some(session) = state.book.get(of) else { return true };
             let Some(key) = session.deliveries.first_pending_key(number) else {
-                if desk.ledger.has_unstored_ack(of, number) {
+                if state.ledger.has_unstored_ack(of, number) {
                     return false;
                 }
                 self.subscriptions.pop();
-                drop_subscription(desk, of, number);
+                drop_subscription(state, of, number);
                 continue;
             };
             if *left == 0 {
                 return false;
             }
             *left -= 1;
-            let posted = match history::read_event(desk, at, of, key.sequence) {
+            let posted = match history::read_event(state, at, of, key.sequence) {
                 LogRead::Loading => return false,
                 LogRead::Available(logged) => {
                     *left = left.saturating_sub(routing::cost(&logged.event) - 1);
@@ -267,27 +268,27 @@ impl SessionEnding {
                 }
                 LogRead::Missing => "null".to_owned(),
             };
-            let session = desk.book.get_mut(of);
+            let session = state.book.get_mut(of);
             if let Some(pending) = session.and_then(|session| session.deliveries.remove(key)) {
-                routing::dead_letter(desk, at, of, key, &pending, &self.fault, &posted);
+                routing::dead_letter(state, at, of, key, &pending, &self.fault, &posted);
             }
         }
-        desk.book.refresh_session(of);
-        !self.awaits_held_events(desk)
+        state.book.refresh_session(of);
+        !self.awaits_held_events(state)
     }
 
     /// Returns whether the session's final event would have to wait behind events that are not stored yet.
-    fn awaits_held_events(&self, desk: &OwnerState) -> bool {
-        let has_held = desk.book.get(self.session).is_some_and(|session| !session.held.is_empty());
+    fn awaits_held_events(&self, state: &OwnerState) -> bool {
+        let has_held = state.book.get(self.session).is_some_and(|session| !session.held.is_empty());
         has_held && self.last.is_some() && self.subscriptions.is_empty()
     }
 
     /// Returns whether progress depends on a database read or commit.
     #[must_use]
-    pub fn is_waiting(&self, desk: &OwnerState) -> bool {
-        desk.book.get(self.session).is_some_and(|session| session.fetched.is_coming)
-            || self.awaits_held_events(desk)
-            || self.subscriptions.last().is_some_and(|number| desk.ledger.has_unstored_ack(self.session, *number))
+    pub fn is_waiting(&self, state: &OwnerState) -> bool {
+        state.book.get(self.session).is_some_and(|session| session.fetched.is_coming)
+            || self.awaits_held_events(state)
+            || self.subscriptions.last().is_some_and(|number| state.ledger.has_unstored_ack(self.session, *number))
     }
 
     /// Takes the ledger entry of the request that waits for this. Call it once [`Self::advance`] has finished.
@@ -307,29 +308,29 @@ impl SessionEnding {
 }
 
 /// Removes a subscription that has no pending deliveries.
-pub(super) fn drop_subscription(desk: &mut OwnerState, of: SessionRef, number: u32) {
-    updates::drop_superseded(desk, SubscriptionRef { session: of, number });
-    let Some(session) = desk.book.get_mut(of) else { return };
+pub(super) fn drop_subscription(state: &mut OwnerState, of: SessionRef, number: u32) {
+    updates::drop_superseded(state, SubscriptionRef { session: of, number });
+    let Some(session) = state.book.get_mut(of) else { return };
     session.deliveries.remove_queue(number);
     let gone = session.subscriptions.remove(&number);
     session.subscription_bytes -= gone.map_or(0, |gone| gone.bytes());
-    desk.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: number });
+    state.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: number });
 }
 
 /// Ends a session's streams and deletes it from the database, after its final event has been routed.
-pub fn close(desk: &mut OwnerState, sent: &mut Outbound, of: SessionRef) {
-    for (stream, _) in desk.book.get(of).map(|session| session.viewers.sorted_by_worker()).unwrap_or_default() {
-        desk.book.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(false));
+pub fn close(state: &mut OwnerState, sent: &mut Outbound, of: SessionRef) {
+    for (stream, _) in state.book.get(of).map(|session| session.viewers.sorted_by_worker()).unwrap_or_default() {
+        state.book.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(false));
     }
-    desk.book.flush(sent);
-    let Some(session) = desk.book.get_mut(of) else { return };
+    state.book.flush(sent);
+    let Some(session) = state.book.get_mut(of) else { return };
     session.stage = SessionStage::Over;
     if session.reserved > 0 {
-        desk.ledger.add_retried_edit(Edit::EndSession(session.incarnation));
+        state.ledger.add_retried_edit(Edit::EndSession(session.incarnation));
     }
     sent.extend(session.viewers.cores().iter().map(|core| (core, SessionMail::Over { session: of })));
     if is_removable(session) {
-        desk.book.remove(of);
+        state.book.remove(of);
     }
 }
 

@@ -55,7 +55,7 @@ impl LogReader {
     /// Creates the reader for a stream that has just attached.
     #[must_use]
     pub fn for_new_stream(
-        desk: &mut OwnerState,
+        state: &mut OwnerState,
         at: Moment,
         session: SessionRef,
         (core, conn): (CoreId, ConnId),
@@ -64,7 +64,7 @@ impl LogReader {
         let place = LogPosition::beginning(0);
         let mut reader = Self { session, core, conn, place, resume_id: last_event_id, text: Vec::new() };
         if reader.resume_id.is_none() {
-            reader.choose_start_position(desk, at);
+            reader.choose_start_position(state, at);
         }
         reader
     }
@@ -86,18 +86,18 @@ impl LogReader {
     }
 
     /// Builds the next page. Returns `None` during a database read, after which it must be called again.
-    pub fn make_page(&mut self, desk: &mut OwnerState, at: Moment) -> Option<LogPage> {
-        if matches!(self.write_missed_retries(desk, at), PageProgress::Loading) {
+    pub fn make_page(&mut self, state: &mut OwnerState, at: Moment) -> Option<LogPage> {
+        if matches!(self.write_missed_retries(state, at), PageProgress::Loading) {
             return None;
         }
         let mut examined = 0;
         let next = loop {
             examined += 1;
-            desk.spent += 1;
-            if self.text.len() >= desk.shared.limits.page_bytes() || examined > EVENTS_PER_PAGE {
+            state.spent += 1;
+            if self.text.len() >= state.shared.limits.page_bytes() || examined > EVENTS_PER_PAGE {
                 break Some(self.place);
             }
-            match self.write_next(desk, at) {
+            match self.write_next(state, at) {
                 PageProgress::On => {}
                 PageProgress::Over => break None,
                 PageProgress::Loading => return None,
@@ -108,20 +108,20 @@ impl LogReader {
 
     /// Positions a stream that has no `Last-Event-ID`. A session's first stream starts at the oldest event, others at
     /// the end.
-    fn choose_start_position(&mut self, desk: &mut OwnerState, at: Moment) {
-        let Some(open) = desk.book.get(self.session) else { return };
+    fn choose_start_position(&mut self, state: &mut OwnerState, at: Moment) {
+        let Some(open) = state.book.get(self.session) else { return };
         let first = open.oldest();
         let next = open.readable_end();
         if open.stage == SessionStage::Opened {
             let is_trimmed = first > open.begins;
             self.place = LogPosition::beginning(first);
             if is_trimmed {
-                self.write_replay_exhausted(desk, at);
-                self.write_session_ready(desk, at, None);
+                self.write_replay_exhausted(state, at);
+                self.write_session_ready(state, at, None);
             }
             return;
         }
-        let newest = match (next > first).then(|| history::read_event(desk, at, self.session, next - 1)) {
+        let newest = match (next > first).then(|| history::read_event(state, at, self.session, next - 1)) {
             Some(LogRead::Available(newest)) => Some(newest),
             Some(LogRead::Loading | LogRead::Missing) | None => None,
         };
@@ -131,13 +131,13 @@ impl LogReader {
             sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
         }
         self.place = LogPosition::beginning(next);
-        self.write_session_ready(desk, at, newest.as_ref().map(|newest| newest.event.id()));
+        self.write_session_ready(state, at, newest.as_ref().map(|newest| newest.event.id()));
     }
 
     /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
-    fn write_replay_exhausted(&mut self, desk: &mut OwnerState, at: Moment) {
-        let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
-        let oldest = match history::read_event(desk, at, self.session, first) {
+    fn write_replay_exhausted(&mut self, state: &mut OwnerState, at: Moment) {
+        let first = state.book.get(self.session).map_or(0, OpenSession::oldest);
+        let oldest = match history::read_event(state, at, self.session, first) {
             LogRead::Available(oldest) => format!("replay-exhausted {}", oldest.event.id()),
             LogRead::Loading | LogRead::Missing => "replay-exhausted".to_owned(),
         };
@@ -146,71 +146,72 @@ impl LogReader {
 
     /// Writes a copy of `session.ready` for this stream only. It carries the stream's position, because some clients
     /// ignore an id without data. Without a `newest` event, its own id gives the position.
-    fn write_session_ready(&mut self, desk: &mut OwnerState, at: Moment, newest: Option<&str>) {
-        let Some(open) = desk.book.get(self.session) else { return };
+    fn write_session_ready(&mut self, state: &mut OwnerState, at: Moment, newest: Option<&str>) {
+        let Some(open) = state.book.get(self.session) else { return };
         let name = Arc::clone(&open.name);
         let heartbeat = open.heartbeat;
         let payload = relay_events::versioned_capabilities_payload(
             open.version,
             &name,
             heartbeat,
-            desk.shared.limits.body_bytes_max,
+            state.shared.limits.body_bytes_max,
         );
         let cursor = open.cursor(self.place.log_from.saturating_sub(1));
-        let ready = desk.announcer.unlogged_event("session.ready", &name, &cursor, &payload, at.time);
+        let ready = state.announcer.unlogged_event("session.ready", &name, &cursor, &payload, at.time);
         write_attempt(&mut self.text, &ready, newest.or(Some(ready.id())), &BESIDE_THE_LOG, None, open.version);
     }
 
     /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains a cursor, so it
     /// needs no search.
-    fn find_last_event_id(&self, desk: &mut OwnerState, at: Moment, id: &str) -> IdLookup {
-        let sequence =
-            relay_events::cursor_from_event_id(id).and_then(|cursor| desk.book.get(self.session)?.parse_cursor(cursor));
-        match sequence.map(|sequence| history::is_sequence_skipped(desk, at, self.session, sequence)) {
+    fn find_last_event_id(&self, state: &mut OwnerState, at: Moment, id: &str) -> IdLookup {
+        let sequence = relay_events::cursor_from_event_id(id)
+            .and_then(|cursor| state.book.get(self.session)?.parse_cursor(cursor));
+        match sequence.map(|sequence| history::is_sequence_skipped(state, at, self.session, sequence)) {
             Some(None) => return IdLookup::Loading,
             Some(Some(true)) => return IdLookup::NotFound,
             Some(Some(false)) | None => {}
         }
-        if let Some(open) = desk.book.get_mut(self.session)
+        if let Some(open) = state.book.get_mut(self.session)
             && let Some(sequence) = sequence
-            && let Some(viewer) = open.viewers.get_mut(self.conn())
+            && let Some(attached) = open.viewers.get_mut(self.conn())
         {
-            viewer.skips_settled_below = open.log.next();
+            attached.skips_settled_below = open.log.next();
             return IdLookup::At(sequence);
         }
-        history::find_event_by_id(desk, at, self.session, id)
+        history::find_event_by_id(state, at, self.session, id)
     }
 
     /// Writes the retries that became due for events which this stream has passed, until the page is full.
-    fn write_missed_retries(&mut self, desk: &mut OwnerState, at: Moment) -> PageProgress {
-        let Some(open) = desk.book.get_mut(self.session) else { return PageProgress::Over };
+    fn write_missed_retries(&mut self, state: &mut OwnerState, at: Moment) -> PageProgress {
+        let Some(open) = state.book.get_mut(self.session) else { return PageProgress::Over };
         let mut missed = std::mem::take(&mut open.missed);
         missed.sort_by_key(|key| std::cmp::Reverse(*key));
         let mut progress = PageProgress::On;
-        while self.text.len() < desk.shared.limits.page_bytes()
+        while self.text.len() < state.shared.limits.page_bytes()
             && let Some(&key) = missed.last().filter(|key| key.sequence < self.place.pending_from)
         {
-            let pending = desk.book.get(self.session).and_then(|open| open.deliveries.get(key));
+            let pending = state.book.get(self.session).and_then(|open| open.deliveries.get(key));
             if pending.is_some_and(|pending| pending.next_retry_at().is_none()) {
-                progress = self.write_pending_event(desk, at, key.sequence);
+                progress = self.write_pending_event(state, at, key.sequence);
                 if matches!(progress, PageProgress::Loading) {
                     break;
                 }
             }
             missed.pop();
         }
-        if let Some(open) = desk.book.get_mut(self.session) {
+        if let Some(open) = state.book.get_mut(self.session) {
             open.missed = missed;
         }
         progress
     }
 
     /// Returns whether the stream must receive a logged event for which no attempt was begun or repeated.
-    fn should_send_event(&self, desk: &mut OwnerState, sequence: u64, logged: &LoggedEvent) -> bool {
-        let Some(open) = desk.book.get_mut(self.session).filter(|_| !logged.is_expired) else { return false };
+    fn should_send_event(&self, state: &mut OwnerState, sequence: u64, logged: &LoggedEvent) -> bool {
+        let Some(open) = state.book.get_mut(self.session).filter(|_| !logged.is_expired) else { return false };
         let event = &logged.event;
         if logged.mode.is_tracked() {
-            let skips = open.viewers.get_mut(self.conn()).is_some_and(|viewer| sequence < viewer.skips_settled_below);
+            let skips =
+                open.viewers.get_mut(self.conn()).is_some_and(|attached| sequence < attached.skips_settled_below);
             return !skips && !dispatch::is_queued(open, event);
         }
         // The notice of an earlier timeout would make a client give up the session that it has just reopened.
@@ -220,22 +221,22 @@ impl LogReader {
         !is_timeout || (open.has_ended() && sequence + 1 == open.log.next())
     }
 
-    fn write_next(&mut self, desk: &mut OwnerState, at: Moment) -> PageProgress {
+    fn write_next(&mut self, state: &mut OwnerState, at: Moment) -> PageProgress {
         if let Some(id) = &self.resume_id {
-            let seen = self.find_last_event_id(desk, at, std::str::from_utf8(id).unwrap_or_default());
+            let seen = self.find_last_event_id(state, at, std::str::from_utf8(id).unwrap_or_default());
             if seen == IdLookup::Loading {
                 return PageProgress::Loading;
             }
             self.resume_id = None;
             self.place = LogPosition::beginning(match seen {
                 IdLookup::At(sequence) => sequence + 1,
-                IdLookup::NotFound | IdLookup::Loading => desk.book.get(self.session).map_or(0, OpenSession::oldest),
+                IdLookup::NotFound | IdLookup::Loading => state.book.get(self.session).map_or(0, OpenSession::oldest),
             });
             if seen == IdLookup::NotFound {
-                self.write_replay_exhausted(desk, at);
+                self.write_replay_exhausted(state, at);
             }
         }
-        let Some(open) = desk.book.get(self.session) else { return PageProgress::Over };
+        let Some(open) = state.book.get(self.session) else { return PageProgress::Over };
         // A stream that skips evicted events must not skip held ones, which it gets when it is live.
         let end = open.readable_end();
         self.place =
@@ -247,26 +248,26 @@ impl LogReader {
                 self.place.pending_from = log_from;
                 return PageProgress::On;
             };
-            return self.write_pending_event(desk, at, first);
+            return self.write_pending_event(state, at, first);
         }
         if log_from < end {
-            return self.write_logged_event(desk, at, log_from);
+            return self.write_logged_event(state, at, log_from);
         }
         PageProgress::Over
     }
 
     /// Writes a pending event that precedes the stream's position in the log.
-    fn write_pending_event(&mut self, desk: &mut OwnerState, at: Moment, sequence: u64) -> PageProgress {
-        let LoggedEvent { event, mode, .. } = match history::read_event(desk, at, self.session, sequence) {
+    fn write_pending_event(&mut self, state: &mut OwnerState, at: Moment, sequence: u64) -> PageProgress {
+        let LoggedEvent { event, mode, .. } = match history::read_event(state, at, self.session, sequence) {
             LogRead::Available(logged) => *logged,
             LogRead::Loading => return PageProgress::Loading,
             LogRead::Missing => {
-                history::drop_deliveries(desk, self.session, sequence);
+                history::drop_deliveries(state, self.session, sequence);
                 return PageProgress::On;
             }
         };
-        if let Some(attempt) = self.write_attempts(desk, at, sequence, &event)
-            && let Some(open) = desk.book.get(self.session)
+        if let Some(attempt) = self.write_attempts(state, at, sequence, &event)
+            && let Some(open) = state.book.get(self.session)
         {
             let cursor = open.cursor(sequence);
             // A replay may track an event that was first logged as best effort.
@@ -278,21 +279,21 @@ impl LogReader {
     }
 
     /// Writes the next event of the log.
-    fn write_logged_event(&mut self, desk: &mut OwnerState, at: Moment, sequence: u64) -> PageProgress {
-        let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
+    fn write_logged_event(&mut self, state: &mut OwnerState, at: Moment, sequence: u64) -> PageProgress {
+        let first = state.book.get(self.session).map_or(0, OpenSession::oldest);
         if sequence < first {
             // Trimmed while the stream was reading.
-            self.write_replay_exhausted(desk, at);
+            self.write_replay_exhausted(state, at);
             self.place.log_from = first;
             return PageProgress::On;
         }
-        match history::read_event(desk, at, self.session, sequence) {
+        match history::read_event(state, at, self.session, sequence) {
             LogRead::Loading => return PageProgress::Loading,
             LogRead::Available(logged) => {
                 // A redriven event has an attempt even if it has expired.
-                let attempt = self.write_attempts(desk, at, sequence, &logged.event);
-                if (attempt.is_some() || self.should_send_event(desk, sequence, &logged))
-                    && let Some(open) = desk.book.get(self.session)
+                let attempt = self.write_attempts(state, at, sequence, &logged.event);
+                if (attempt.is_some() || self.should_send_event(state, sequence, &logged))
+                    && let Some(open) = state.book.get(self.session)
                 {
                     let cursor = open.cursor(sequence);
                     let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
@@ -308,7 +309,7 @@ impl LogReader {
             }
             LogRead::Missing => {}
         }
-        let next = history::next_sequence(desk, self.session, sequence);
+        let next = history::next_sequence(state, self.session, sequence);
         self.place = LogPosition { pending_from: next, log_from: next };
         PageProgress::On
     }
@@ -317,12 +318,12 @@ impl LogReader {
     /// that was sent before. Returns the highest of these attempts.
     fn write_attempts(
         &mut self,
-        desk: &mut OwnerState,
+        state: &mut OwnerState,
         at: Moment,
         sequence: u64,
         event: &SessionEvent,
     ) -> Option<AttemptStamp> {
-        let session = desk.book.get_mut(self.session)?;
+        let session = state.book.get_mut(self.session)?;
         let before = PendingKey { sequence, subscription: 0 };
         let mut highest = None;
         for key in session.deliveries.page(before, sequence, session.subscriptions.len() + 1) {
@@ -334,17 +335,17 @@ impl LogReader {
             let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, event, at) else { continue };
             highest = highest.max(Some(lease));
             session.last_traffic = at.now;
-            desk.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
+            state.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
             let delivery = session.deliveries.get(key).zip(session.subscriptions.get(&key.subscription));
             let Some((pending, subscription)) = delivery else { continue };
             if attempt.again {
                 let payload = relay_events::redelivered_payload(pending.event_id(), &subscription.id, attempt.number);
                 let cursor = session.cursor(self.place.log_from.saturating_sub(1));
                 let notice =
-                    desk.announcer.unlogged_event("event.redelivered", &session.name, &cursor, &payload, at.time);
+                    state.announcer.unlogged_event("event.redelivered", &session.name, &cursor, &payload, at.time);
                 write_attempt(&mut self.text, &notice, None, &BESIDE_THE_LOG, None, session.version);
             }
-            desk.ledger.add_retried_edit(Edit::Attempt {
+            state.ledger.add_retried_edit(Edit::Attempt {
                 session: session.incarnation,
                 sequence,
                 subscription: key.subscription,
@@ -352,7 +353,7 @@ impl LogReader {
                 at_ms,
             });
         }
-        desk.book.refresh_session(self.session);
+        state.book.refresh_session(self.session);
         highest
     }
 }

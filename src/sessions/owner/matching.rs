@@ -66,19 +66,19 @@ impl Subscribers {
     }
 
     /// Adds a subscription, which from now on matches events posted on any core.
-    pub fn insert(&mut self, book: &SessionTable, of: SubscriptionRef) {
-        let Some(session) = book.get(of.session) else { return };
+    pub fn insert(&mut self, table: &SessionTable, of: SubscriptionRef) {
+        let Some(session) = table.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
-        self.update_id_index(book, of, true);
+        self.update_id_index(table, of, true);
         self.index.insert(&subscription.filter, of);
         self.shared.subscribing.set(self.core, true);
     }
 
     /// Removes a subscription, so that it matches no more events.
-    pub fn remove(&mut self, book: &SessionTable, of: SubscriptionRef) {
-        let Some(session) = book.get(of.session) else { return };
+    pub fn remove(&mut self, table: &SessionTable, of: SubscriptionRef) {
+        let Some(session) = table.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
-        self.update_id_index(book, of, false);
+        self.update_id_index(table, of, false);
         self.index.remove(&subscription.filter, of);
         if self.index.is_empty() {
             self.shared.subscribing.set(self.core, false);
@@ -93,8 +93,8 @@ impl Subscribers {
     }
 
     /// Adds all ids of a subscription to the index, or removes them.
-    pub(crate) fn update_id_index(&mut self, book: &SessionTable, of: SubscriptionRef, is_present: bool) {
-        let Some(session) = book.get(of.session) else { return };
+    pub(crate) fn update_id_index(&mut self, table: &SessionTable, of: SubscriptionRef, is_present: bool) {
+        let Some(session) = table.get(of.session) else { return };
         let current = session.subscriptions.get(&of.number).map(|subscription| &subscription.id);
         let superseded = session.superseded.iter().filter(|request| request.subscription == of.number);
         for id in superseded.map(|request| &request.id).chain(current) {
@@ -107,7 +107,12 @@ impl Subscribers {
     }
 
     /// Returns the subscriptions that match an event, sorted by session.
-    pub fn matching(&mut self, book: &SessionTable, event: &SessionEvent, origin: &Origin) -> Vec<MatchedSubscription> {
+    pub fn matching(
+        &mut self,
+        table: &SessionTable,
+        event: &SessionEvent,
+        origin: &Origin,
+    ) -> Vec<MatchedSubscription> {
         if self.index.is_empty() {
             return Vec::new();
         }
@@ -116,7 +121,7 @@ impl Subscribers {
         self.index.candidates(&subject, &mut self.candidates);
         let is_trackable = event.is_trackable();
         let matches = |&by: &SubscriptionRef| {
-            let session = book.get(by.session).filter(|session| session.tenant == origin.tenant)?;
+            let session = table.get(by.session).filter(|session| session.tenant == origin.tenant)?;
             let subscription = session.subscriptions.get(&by.number)?;
             let is_for_it = origin.is_logged || origin.session != Some(by.session);
             let mode = if is_trackable { subscription.mode } else { DeliveryMode::BestEffort };

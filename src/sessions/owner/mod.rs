@@ -72,7 +72,7 @@ const REPLAYED_PER_TURN: usize = 1024;
 /// The component that holds one core's sessions and handles all messages for them.
 #[derive(Debug)]
 pub struct SessionOwner {
-    desk: OwnerState,
+    state: OwnerState,
     /// Ended sessions and subscriptions whose pending deliveries are becoming dead letters.
     endings: VecDeque<SessionEnding>,
     /// Streams whose next page waits for the store, by session.
@@ -104,7 +104,7 @@ impl SessionOwner {
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {
-            desk: OwnerState::new(core, shared, store),
+            state: OwnerState::new(core, shared, store),
             endings: VecDeque::new(),
             stalled: HashMap::new(),
             stream_options: HashMap::new(),
@@ -123,7 +123,7 @@ impl SessionOwner {
 
     /// Returns the owner's state, for recovery, reloads and admin changes.
     pub fn state_mut(&mut self) -> &mut OwnerState {
-        &mut self.desk
+        &mut self.state
     }
 
     /// Handles a message for an owner. Returns any unfinished rest, which must be handled first in the next iteration.
@@ -148,8 +148,8 @@ impl SessionOwner {
         from: CoreId,
         mail: MailForOwner,
     ) -> Option<MailForOwner> {
-        self.desk.spent = 0;
-        self.fanout = self.fanout.take().and_then(|batch| batch.advance(&mut self.desk, at));
+        self.state.spent = 0;
+        self.fanout = self.fanout.take().and_then(|batch| batch.advance(&mut self.state, at));
         if self.fanout.is_some() {
             return Some(mail);
         }
@@ -165,13 +165,13 @@ impl SessionOwner {
             }
             MailForOwner::Taken { session } => {
                 self.replays.iter_mut().for_each(|replay| replay.on_streams_drained(session, from));
-                if let Some(open) = self.desk.book.get_mut(session) {
+                if let Some(open) = self.state.book.get_mut(session) {
                     open.viewers.confirm_drained(from);
                 }
             }
             MailForOwner::Detach { conn, session } => self.detach_stream(at, from, conn, session),
             MailForOwner::Ask(ask) => {
-                self.endings.extend(admin_queries::handle_admin_query(&mut self.desk, at, sent, from, &ask))
+                self.endings.extend(admin_queries::handle_admin_query(&mut self.state, at, sent, from, &ask))
             }
             MailForOwner::Store(answer) => self.on_store_response(at, sent, answer),
             MailForOwner::Notice(SessionNotice::Options { conn, options }) => {
@@ -189,7 +189,7 @@ impl SessionOwner {
     /// Returns the cost of the last message, measured in deliveries of small events.
     #[must_use]
     pub const fn last_message_cost(&self) -> usize {
-        self.desk.spent
+        self.state.spent
     }
 
     pub(super) const fn set_reconnect_time(&mut self, time: Duration) {
@@ -203,8 +203,8 @@ impl SessionOwner {
 
     /// Records that the relay itself is closing a stream, so that the disconnection does not count as a worker failure.
     fn record_relay_disconnect(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
-        if let Some(viewer) = self.desk.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
-            viewer.is_dismissed = true;
+        if let Some(attached) = self.state.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
+            attached.is_dismissed = true;
         }
     }
 
@@ -217,7 +217,7 @@ impl SessionOwner {
     pub fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
         let mut left = self.timers.grant(!sent.is_empty());
         // Dead letters that cannot be written would pile up in memory, so none are made.
-        let is_held = !self.endings.is_empty() && !self.desk.ledger.can_accept_edits() && !self.is_draining;
+        let is_held = !self.endings.is_empty() && !self.state.ledger.can_accept_edits() && !self.is_draining;
         self.held_until = is_held.then(|| at.now.after(HELD_TIME));
         if !is_held {
             self.advance_endings(at, sent, &mut left);
@@ -227,21 +227,22 @@ impl SessionOwner {
             self.run_timers(at, sent, left);
             work = self.advance_replays(at);
         }
-        if !is_held && !self.endings.iter().all(|ending| ending.is_waiting(&self.desk)) {
+        if !is_held && !self.endings.iter().all(|ending| ending.is_waiting(&self.state)) {
             work = Work::Left;
         }
         self.route_announcements(at, sent);
-        let fresh_max = self.desk.shared.limits.session_bytes_max / self.desk.shared.owners.cores() / UNFLUSHED_DIVISOR;
-        if !self.is_mid_message || self.desk.book.unflushed_bytes() > fresh_max {
-            self.desk.book.flush(sent);
+        let fresh_max =
+            self.state.shared.limits.session_bytes_max / self.state.shared.owners.cores() / UNFLUSHED_DIVISOR;
+        if !self.is_mid_message || self.state.book.unflushed_bytes() > fresh_max {
+            self.state.book.flush(sent);
         }
-        self.timers.end_iteration(!self.is_draining && self.desk.book.due_session(at.now).is_some());
-        self.desk.ledger.commit();
+        self.timers.end_iteration(!self.is_draining && self.state.book.due_session(at.now).is_some());
+        self.state.ledger.commit();
         work
     }
 
     fn route_announcements(&mut self, at: Moment, sent: &mut Outbound) {
-        self.awaited_replies += routing::route_relay_events(&mut self.desk, at, sent);
+        self.awaited_replies += routing::route_relay_events(&mut self.state, at, sent);
     }
 
     /// Attaches a stream, opening the session if necessary, and sends its first page.
@@ -249,12 +250,12 @@ impl SessionOwner {
         let AttachRequest { conn, session: name, heartbeat, last_event_id } = wanted;
         let options = self.stream_options.remove(&(core, conn)).unwrap_or_default();
         let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
-        let found = match self.desk.book.find(&name, at.now) {
+        let found = match self.state.book.find(&name, at.now) {
             SessionLookup::Open(session) => Ok(session),
             SessionLookup::Foreign => refusal(404, "session_id: no such session"),
             SessionLookup::Ended(SessionEnd::Closed) => refusal(410, posts::CLOSED_BY_CLIENT),
             SessionLookup::Ended(SessionEnd::Left) | SessionLookup::Unknown => {
-                lifecycle::open_with_version(&mut self.desk, at, &name, heartbeat, options.version)
+                lifecycle::open_with_version(&mut self.state, at, &name, heartbeat, options.version)
             }
         };
         let session = match found {
@@ -262,24 +263,24 @@ impl SessionOwner {
             Err(refusal) => return sent.push_back((core, SessionMail::Attached { conn, attached: Err(refusal) })),
         };
         if let Some(version) = options.version {
-            lifecycle::set_version(&mut self.desk, at, session, version);
+            lifecycle::set_version(&mut self.state, at, session, version);
         }
         if let Some(interval) = heartbeat {
-            lifecycle::set_heartbeat(&mut self.desk, at, sent, session, interval);
+            lifecycle::set_heartbeat(&mut self.state, at, sent, session, interval);
         }
         self.route_announcements(at, sent);
-        workers::attach_stream(&mut self.desk, at, session, (core, conn), options);
-        let Some(open) = self.desk.book.get_mut(session) else { return };
+        workers::attach_stream(&mut self.state, at, session, (core, conn), options);
+        let Some(open) = self.state.book.get_mut(session) else { return };
         // In a new session, `Last-Event-ID` comes from an earlier one, whose version is unknown.
         open.is_version_chosen |= last_event_id.is_some() && open.stage == SessionStage::Ready;
         let attached = Ok(AttachReply { session, heartbeat: open.heartbeat });
         sent.push_back((core, SessionMail::Attached { conn, attached }));
-        let reader = LogReader::for_new_stream(&mut self.desk, at, session, (core, conn), last_event_id);
-        if let Some(open) = self.desk.book.get_mut(session).filter(|open| open.stage == SessionStage::Opened) {
+        let reader = LogReader::for_new_stream(&mut self.state, at, session, (core, conn), last_event_id);
+        if let Some(open) = self.state.book.get_mut(session).filter(|open| open.stage == SessionStage::Opened) {
             open.stage = SessionStage::Ready;
-            lifecycle::save_session(&mut self.desk, session);
+            lifecycle::save_session(&mut self.state, session);
         }
-        self.desk.book.refresh_session(session);
+        self.state.book.refresh_session(session);
         self.send_next_page(at, sent, reader);
     }
 
@@ -287,45 +288,45 @@ impl SessionOwner {
     fn send_next_page(&mut self, at: Moment, sent: &mut Outbound, mut reader: LogReader) {
         let session = reader.session();
         let (core, conn) = reader.conn();
-        if !self.desk.book.get(session).is_some_and(|open| open.viewers.has(core, conn)) {
+        if !self.state.book.get(session).is_some_and(|open| open.viewers.has(core, conn)) {
             return;
         }
         // Earlier live text must precede this page, or the stream would receive it twice.
-        self.desk.book.flush(sent);
-        let Some(page) = reader.make_page(&mut self.desk, at) else {
+        self.state.book.flush(sent);
+        let Some(page) = reader.make_page(&mut self.state, at) else {
             return self.stalled.entry(session).or_default().push(reader);
         };
         if page.next.is_none()
-            && let Some(open) = self.desk.book.get_mut(session)
+            && let Some(open) = self.state.book.get_mut(session)
         {
             open.viewers.go_live(core, conn);
             open.viewers.record_sent_bytes(page.text.len().saturating_sub(open.viewers.outstanding_bytes()));
             open.last_shown = open.last_shown.max(open.readable_end() - 1);
             open.missed = Vec::new();
-            self.desk.book.refresh_session(session);
+            self.state.book.refresh_session(session);
         }
         // Charging for the page lets stalled streams be detected before many more pages are built.
-        self.desk.spent += routing::copy_cost(page.text.len());
+        self.state.spent += routing::copy_cost(page.text.len());
         sent.push_back((core, SessionMail::Page { conn, page }));
     }
 
     /// Removes a closed stream, and its session if that is over.
     fn detach_stream(&mut self, at: Moment, core: CoreId, conn: ConnId, of: SessionRef) {
-        if !self.desk.book.get(of).is_some_and(|session| session.viewers.has(core, conn)) {
+        if !self.state.book.get(of).is_some_and(|session| session.viewers.has(core, conn)) {
             return;
         }
         let why = if self.is_draining { Departure::Orderly } else { Departure::Failure };
-        workers::detach_stream(&mut self.desk, at, of, (core, conn), why, self.reconnect_time);
-        let Some(session) = self.desk.book.get_mut(of) else { return };
+        workers::detach_stream(&mut self.state, at, of, (core, conn), why, self.reconnect_time);
+        let Some(session) = self.state.book.get_mut(of) else { return };
         if session.viewers.is_empty() {
             // The next stream starts with all pending deliveries anyway.
             session.missed = Vec::new();
             self.stalled.remove(&of);
         }
         if lifecycle::is_removable(session) {
-            self.desk.book.remove(of);
+            self.state.book.remove(of);
         } else {
-            self.desk.book.refresh_session(of);
+            self.state.book.refresh_session(of);
         }
     }
 
@@ -333,18 +334,18 @@ impl SessionOwner {
     fn advance_endings(&mut self, at: Moment, sent: &mut Outbound, left: &mut usize) {
         for _ in 0..self.endings.len() {
             let Some(mut ending) = self.endings.pop_front() else { break };
-            if !ending.advance(&mut self.desk, at, left) {
+            if !ending.advance(&mut self.state, at, left) {
                 self.endings.push_back(ending);
                 continue;
             }
             // The session's final event.
             if let Some((session, last)) = ending.take_final_event() {
-                self.desk.announcer.enqueue(session, last, true);
+                self.state.announcer.enqueue(session, last, true);
                 self.route_announcements(at, sent);
-                lifecycle::close(&mut self.desk, sent, session);
+                lifecycle::close(&mut self.state, sent, session);
             }
             if let Some(asked) = ending.take_ledger_entry() {
-                self.desk.ledger.add_waiting_entry(asked);
+                self.state.ledger.add_waiting_entry(asked);
             }
         }
     }
@@ -352,18 +353,18 @@ impl SessionOwner {
     /// Runs the due timers of sessions, within the work limit `left`.
     fn run_timers(&mut self, at: Moment, sent: &mut Outbound, mut left: usize) {
         while left > 0
-            && let Some(session) = self.desk.book.due_session(at.now)
+            && let Some(session) = self.state.book.due_session(at.now)
         {
             left -= 1;
-            if history::retry_failed_read(&mut self.desk, at, session) {
+            if history::retry_failed_read(&mut self.state, at, session) {
                 self.resume_waiting_streams(at, sent, session);
             }
-            attempts::handle_due_deliveries(&mut self.desk, at, session, &mut left);
-            workers::run_timers(&mut self.desk, at, session);
-            dispatch::send_queued(&mut self.desk, at, session);
-            routing::trim_history(&mut self.desk, at, session);
+            attempts::handle_due_deliveries(&mut self.state, at, session, &mut left);
+            workers::run_timers(&mut self.state, at, session);
+            dispatch::send_queued(&mut self.state, at, session);
+            routing::trim_history(&mut self.state, at, session);
             self.check_timeouts(at, sent, session);
-            self.desk.book.refresh_session(session);
+            self.state.book.refresh_session(session);
         }
     }
 
@@ -372,7 +373,7 @@ impl SessionOwner {
         let mut left = REPLAYED_PER_TURN;
         self.replays.retain_mut(|replay| {
             loop {
-                match replay.advance(&mut self.desk, at) {
+                match replay.advance(&mut self.state, at) {
                     ReplayProgress::On if left > 0 => left -= 1,
                     progress => return progress != ReplayProgress::Over,
                 }
@@ -384,24 +385,24 @@ impl SessionOwner {
     fn on_store_response(&mut self, at: Moment, sent: &mut Outbound, answer: StoreResponse) {
         match answer {
             StoreResponse::Committed { ticket } => {
-                let entries = self.desk.ledger.take_finished_entries(ticket);
-                let sessions = end_commit(&mut self.desk, &entries, true);
+                let entries = self.state.ledger.take_finished_entries(ticket);
+                let sessions = end_commit(&mut self.state, &entries, true);
                 entries.into_iter().for_each(|entry| self.complete_ledger_entry(at, sent, entry));
                 self.finish_commit(at, sent, ticket, &sessions, true);
             }
             StoreResponse::Failed { ticket } => {
-                self.desk.ledger.remove_unstored_fingerprints(ticket);
+                self.state.ledger.remove_unstored_fingerprints(ticket);
                 // A repeated subscription request wrote nothing. Its answer depends on what is left after the rollback.
                 let is_repeat = |entry: &LedgerEntry| matches!(entry, LedgerEntry::Resubscribed(..));
                 let (repeats, failed): (Vec<_>, Vec<_>) =
-                    self.desk.ledger.take_finished_entries(ticket).into_iter().partition(is_repeat);
-                let sessions = end_commit(&mut self.desk, &failed, false);
-                failed.into_iter().rev().for_each(|entry| roll_back(&mut self.desk, at, sent, entry));
+                    self.state.ledger.take_finished_entries(ticket).into_iter().partition(is_repeat);
+                let sessions = end_commit(&mut self.state, &failed, false);
+                failed.into_iter().rev().for_each(|entry| roll_back(&mut self.state, at, sent, entry));
                 repeats.into_iter().for_each(|entry| self.complete_ledger_entry(at, sent, entry));
                 self.finish_commit(at, sent, ticket, &sessions, false);
             }
             StoreResponse::Answered { token, found } => {
-                if let Some(session) = history::on_query_result(&mut self.desk, at, token, found) {
+                if let Some(session) = history::on_query_result(&mut self.state, at, token, found) {
                     self.resume_waiting_streams(at, sent, session);
                 }
             }
@@ -417,8 +418,8 @@ impl SessionOwner {
         sessions: &[SessionRef],
         is_stored: bool,
     ) {
-        sessions.iter().for_each(|of| routing::live_streams::release_held_events(&mut self.desk, at, *of));
-        while let Some(waiter) = self.desk.ledger.take_waiter(ticket) {
+        sessions.iter().for_each(|of| routing::live_streams::release_held_events(&mut self.state, at, *of));
+        while let Some(waiter) = self.state.ledger.take_waiter(ticket) {
             match waiter {
                 CommitWaiter::Redrive { core, subscriptions } => {
                     sent.push_back((core, SessionMail::Part(AdminPart::Redriven(is_stored.then_some(subscriptions)))));
@@ -433,7 +434,7 @@ impl SessionOwner {
         for reader in self.stalled.remove(&session).unwrap_or_default() {
             self.send_next_page(at, sent, reader);
         }
-        self.desk.book.refresh_session(session);
+        self.state.book.refresh_session(session);
     }
 
     /// Completes a ledger entry whose commit succeeded.
@@ -443,35 +444,35 @@ impl SessionOwner {
             | LedgerEntry::Settled(..)
             | LedgerEntry::Refused(..)
             | LedgerEntry::Redriven(..) => {}
-            LedgerEntry::SettledAgain(session, key) => _ = acks::untrack(&mut self.desk, session, key),
+            LedgerEntry::SettledAgain(session, key) => _ = acks::untrack(&mut self.state, session, key),
             LedgerEntry::Subscribed(session, number, cause) => {
-                subscriptions::emit_subscription_created(&mut self.desk, at, session, number, &cause);
+                subscriptions::emit_subscription_created(&mut self.state, at, session, number, &cause);
                 self.replays.iter_mut().for_each(|replay| replay.on_subscription_stored(session, number));
             }
             LedgerEntry::Resubscribed(session, number, cause) => {
-                subscriptions::confirm_repeated_request(&mut self.desk, at, session, number, &cause);
+                subscriptions::confirm_repeated_request(&mut self.state, at, session, number, &cause);
                 self.replays.iter_mut().for_each(|replay| replay.on_subscription_stored(session, number));
             }
             LedgerEntry::Unsubscribed(core) => {
                 sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(Some(true)))))
             }
-            LedgerEntry::Post { post, failed, .. } => self.desk.ledger.send_stored_reply(sent, post, failed),
+            LedgerEntry::Post { post, failed, .. } => self.state.ledger.send_stored_reply(sent, post, failed),
         }
     }
 
     /// Returns whether no commit, reply or ending is outstanding.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.awaited_replies == 0 && self.endings.is_empty() && self.desk.ledger.is_idle()
+        self.awaited_replies == 0 && self.endings.is_empty() && self.state.ledger.is_idle()
     }
 
     #[cfg(test)]
     pub(in crate::sessions) fn assert_empty(&self) {
         assert!(self.is_idle() && self.endings.is_empty() && self.replays.is_empty(), "{self:?}");
         assert!(self.stream_options.is_empty(), "{self:?}");
-        assert!(self.stalled.is_empty() && self.desk.announcer.is_empty(), "{self:?}");
-        self.desk.book.assert_empty();
-        self.desk.subscribers.assert_empty();
+        assert!(self.stalled.is_empty() && self.state.announcer.is_empty(), "{self:?}");
+        self.state.book.assert_empty();
+        self.state.subscribers.assert_empty();
     }
 
     /// Stops timers for shutdown. Sessions stay open, so that clients can resume them after the restart.
@@ -482,16 +483,16 @@ impl SessionOwner {
     /// Returns the time of the next timer.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
-        if self.is_draining { None } else { self.desk.book.next_at().into_iter().chain(self.held_until).min() }
+        if self.is_draining { None } else { self.state.book.next_at().into_iter().chain(self.held_until).min() }
     }
 }
 
 /// Records that the commit of the events in `entries` has finished. Returns the sessions in which any waited for it.
-fn end_commit(desk: &mut OwnerState, entries: &[LedgerEntry], is_stored: bool) -> Vec<SessionRef> {
+fn end_commit(state: &mut OwnerState, entries: &[LedgerEntry], is_stored: bool) -> Vec<SessionRef> {
     let mut sessions = Vec::new();
     for entry in entries {
         if let LedgerEntry::Tracked(of, key) = entry
-            && let Some(session) = desk.book.get_mut(*of)
+            && let Some(session) = state.book.get_mut(*of)
             && session.deliveries.end_commit(key.sequence)
         {
             if !is_stored {
@@ -506,28 +507,28 @@ fn end_commit(desk: &mut OwnerState, entries: &[LedgerEntry], is_stored: bool) -
 }
 
 /// Rolls back a ledger entry whose commit failed.
-fn roll_back(desk: &mut OwnerState, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
+fn roll_back(state: &mut OwnerState, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
     match entry {
         LedgerEntry::Tracked(session, key) => {
-            if !acks::untrack(desk, session, key) {
-                desk.ledger.cancel_ack_rollback(session, key);
+            if !acks::untrack(state, session, key) {
+                state.ledger.cancel_ack_rollback(session, key);
             }
         }
-        LedgerEntry::Settled(session, key, before) => acks::restore_delivery(desk, at, session, key, before),
+        LedgerEntry::Settled(session, key, before) => acks::restore_delivery(state, at, session, key, before),
         LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) | LedgerEntry::Redriven(..) => {}
         LedgerEntry::Unsubscribed(core) => sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(None)))),
-        LedgerEntry::Refused(session, key, before) => acks::undo_nack(desk, at, session, key, before),
+        LedgerEntry::Refused(session, key, before) => acks::undo_nack(state, at, session, key, before),
         LedgerEntry::Subscribed(session, number, cause) => {
-            subscriptions::roll_back_subscription(desk, at, session, number, &cause)
+            subscriptions::roll_back_subscription(state, at, session, number, &cause)
         }
         LedgerEntry::Post { post, session, stored, mut failed } => {
             for (index, event) in stored {
                 failed.push(index);
                 if let Some(session) = session {
-                    posts::emit_event_rejected(desk, at, session, &event);
+                    posts::emit_event_rejected(state, at, session, &event);
                 }
             }
-            desk.ledger.send_stored_reply(sent, post, failed);
+            state.ledger.send_stored_reply(sent, post, failed);
         }
     }
 }

@@ -47,15 +47,15 @@ impl SessionOwner {
         mut part: Box<PostPart>,
     ) -> Option<Box<PostPart>> {
         let post = PostRef { core: from, post: Some(part.post) };
-        let found = find_or_open_session(&mut self.desk, at, &part);
+        let found = find_or_open_session(&mut self.state, at, &part);
         self.route_announcements(at, sent);
         match found {
             Ok(Some(session)) => {
-                self.posting = self.desk.book.get(session).map(|open| (session, open.tenant.clone()));
+                self.posting = self.state.book.get(session).map(|open| (session, open.tenant.clone()));
                 self.handle_part_events(at, sent, post, session, &mut part);
                 if !part.events.is_empty() || self.fanout.is_some() {
                     part.is_further = true;
-                    self.desk.ledger.await_partial_commit(post, Some(session), &mut part.stored);
+                    self.state.ledger.await_partial_commit(post, Some(session), &mut part.stored);
                     return Some(part);
                 }
             }
@@ -82,7 +82,7 @@ impl SessionOwner {
         of: SessionRef,
         part: &mut PostPart,
     ) {
-        let Some(session) = self.desk.book.get_mut(of) else { return };
+        let Some(session) = self.state.book.get_mut(of) else { return };
         if !part.events.is_empty() {
             session.last_client = at.now;
             session.last_traffic = at.now;
@@ -90,21 +90,21 @@ impl SessionOwner {
         let tenant = session.tenant.clone();
         let origin = Origin { session: Some(of), tenant: tenant.clone(), is_logged: true };
         let mut may_batch = true;
-        while self.desk.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
+        while self.state.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
             if let Some(count) = self.start_batch(at, &part.events, &origin, &mut may_batch) {
                 part.outcome.accepted += count as u32;
                 part.taken.extend(part.events.drain(..count));
                 continue;
             }
             let Some((index, event)) = part.events.pop_front() else { break };
-            let before = self.desk.ledger.edit_count();
+            let before = self.state.ledger.edit_count();
             let ending = self.endings.len();
             match self.handle_posted_event(at, sent, of, &tenant, &event) {
                 Err(fault) => part.outcome.rejected.push((index, fault)),
                 Ok(()) => {
                     part.outcome.accepted += 1;
                     // A repeated event, ack or subscription changes nothing, but the first may not be stored yet.
-                    let waits = self.desk.ledger.edit_count() > before
+                    let waits = self.state.ledger.edit_count() > before
                         || event.receipt().is_duplicate()
                         || matches!(event.kind(), "event.acknowledged" | "subscription.requested")
                         || (event.kind() == "subscription.cancelled" && self.endings.len() == ending);
@@ -125,16 +125,16 @@ impl SessionOwner {
             }
             self.route_announcements(at, sent);
         }
-        self.desk.book.refresh_session(of);
+        self.state.book.refresh_session(of);
     }
 
     /// Routes a finished part's events to the other owners, and counts the `StoredEvent` replies that the POST must await.
     fn finish_post_part(&mut self, sent: &mut Outbound, post: PostRef, part: &mut PostPart) {
         let Some((of, tenant)) = self.posting.take() else { return };
-        let mut stores = part.endings + routing::route(&self.desk, sent, post, &tenant, &part.taken);
+        let mut stores = part.endings + routing::route(&self.state, sent, post, &tenant, &part.taken);
         if part.waits {
             let stored = std::mem::take(&mut part.stored);
-            self.desk.ledger.add_waiting_entry(LedgerEntry::Post {
+            self.state.ledger.add_waiting_entry(LedgerEntry::Post {
                 post,
                 session: Some(of),
                 stored,
@@ -153,8 +153,8 @@ impl SessionOwner {
         tenant: &Option<Arc<str>>,
         event: &Arc<SessionEvent>,
     ) -> Result<(), SessionProtocolError> {
-        let desk = &mut self.desk;
-        if desk.book.get(of).is_none_or(OpenSession::has_ended) {
+        let state = &mut self.state;
+        if state.book.get(of).is_none_or(OpenSession::has_ended) {
             return Err(session_closed_error());
         }
         let named = event.member(EventMember::TenantId);
@@ -166,12 +166,12 @@ impl SessionOwner {
         }
         let action = ControlAction::from_event(event)?;
         if matches!(action, ControlAction::Close) {
-            self.endings.push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Closed, Arc::clone(event)));
+            self.endings.push_back(SessionEnding::of_session(state, at, of, SessionEnd::Closed, Arc::clone(event)));
             return Ok(());
         }
         let origin = Origin { session: Some(of), tenant: tenant.clone(), is_logged: action.is_logged(event) };
-        if routing::deliver(desk, at, event, &origin) == Err(NotStored) {
-            emit_event_rejected(desk, at, of, event);
+        if routing::deliver(state, at, event, &origin) == Err(NotStored) {
+            emit_event_rejected(state, at, of, event);
             return Err(not_stored_error());
         }
         self.apply_control(at, sent, of, event, action);
@@ -187,12 +187,12 @@ impl SessionOwner {
         event: &Arc<SessionEvent>,
         action: ControlAction<'_>,
     ) {
-        let desk = &mut self.desk;
+        let state = &mut self.state;
         if matches!(action, ControlAction::Open(_) | ControlAction::Capabilities | ControlAction::Subscribe) {
             // Every producer posts `session.opened`, which must not change what other clients' streams receive.
-            let is_used = desk.book.get(of).is_some_and(|session| session.is_version_in_use());
+            let is_used = state.book.get(of).is_some_and(|session| session.is_version_in_use());
             if !(is_used && matches!(action, ControlAction::Open(_))) {
-                lifecycle::set_version(desk, at, of, event.version());
+                lifecycle::set_version(state, at, of, event.version());
             }
         }
         match action {
@@ -200,35 +200,35 @@ impl SessionOwner {
             | ControlAction::Heartbeat(None)
             | ControlAction::Close
             | ControlAction::Open(None) => {}
-            ControlAction::Heartbeat(Some(worker)) => workers::handle_heartbeat(desk, at, of, &worker, false),
+            ControlAction::Heartbeat(Some(worker)) => workers::handle_heartbeat(state, at, of, &worker, false),
             ControlAction::Acknowledge(about) => {
-                acks::acknowledge(desk, at, of, control::parse_ack_target(event, &about))
+                acks::acknowledge(state, at, of, control::parse_ack_target(event, &about))
             }
-            ControlAction::Renew => acks::renew_lease(desk, at, of, event),
-            ControlAction::Drain(worker) => workers::handle_heartbeat(desk, at, of, &worker, true),
+            ControlAction::Renew => acks::renew_lease(state, at, of, event),
+            ControlAction::Drain(worker) => workers::handle_heartbeat(state, at, of, &worker, true),
             ControlAction::Reject(about, nack) => {
-                acks::handle_nack(desk, at, of, control::parse_ack_target(event, &about), &nack)
+                acks::handle_nack(state, at, of, control::parse_ack_target(event, &about), &nack)
             }
             ControlAction::Subscribe => {
-                if let Some(replay) = subscriptions::subscribe(desk, at, of, event) {
+                if let Some(replay) = subscriptions::subscribe(state, at, of, event) {
                     self.replays.retain(|earlier| earlier.target() != replay.target());
                     self.replays.push(replay);
                 }
             }
             ControlAction::Cancel(id) => {
-                if let Some(number) = id.and_then(|id| updates::cancel_request(desk, at, of, &id)) {
+                if let Some(number) = id.and_then(|id| updates::cancel_request(state, at, of, &id)) {
                     let fault = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription cancelled");
-                    self.endings.push_back(SessionEnding::of_subscriptions(desk, of, vec![number], &fault));
+                    self.endings.push_back(SessionEnding::of_subscriptions(state, of, vec![number], &fault));
                 }
             }
             ControlAction::Capabilities => {
-                if let Some(session) = desk.book.get(of) {
-                    let payload = lifecycle::capabilities(desk, session);
-                    routing::queue_relay_event(desk, at, of, "capabilities.declared", Some(event), &payload);
+                if let Some(session) = state.book.get(of) {
+                    let payload = lifecycle::capabilities(state, session);
+                    routing::queue_relay_event(state, at, of, "capabilities.declared", Some(event), &payload);
                 }
             }
             ControlAction::Open(Some(heartbeat)) | ControlAction::Offer(heartbeat) => {
-                lifecycle::set_heartbeat(desk, at, sent, of, heartbeat)
+                lifecycle::set_heartbeat(state, at, sent, of, heartbeat)
             }
         }
     }
@@ -242,33 +242,33 @@ impl SessionOwner {
     ) -> Option<Box<RoutedEvents>> {
         let origin = Origin { session: None, tenant: routed.tenant.clone(), is_logged: true };
         let mut may_batch = true;
-        while self.desk.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
+        while self.state.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
             if let Some(count) = self.start_batch(at, &routed.events, &origin, &mut may_batch) {
                 routed.events.drain(..count);
                 continue;
             }
             let Some((index, event)) = routed.events.pop_front() else { break };
-            let before = self.desk.ledger.edit_count();
+            let before = self.state.ledger.edit_count();
             let outcome = if event.receipt().is_overflowing() {
-                admission::dead_letter_full_subscriptions(&mut self.desk, at, &event)
+                admission::dead_letter_full_subscriptions(&mut self.state, at, &event)
             } else {
-                routing::deliver(&mut self.desk, at, &event, &origin)
+                routing::deliver(&mut self.state, at, &event, &origin)
             };
             if outcome == Err(NotStored) {
                 routed.failed.push(index);
-            } else if self.desk.ledger.edit_count() > before || event.receipt().is_duplicate() {
+            } else if self.state.ledger.edit_count() > before || event.receipt().is_duplicate() {
                 routed.stored.push((index, event));
             }
         }
         if !routed.events.is_empty() || self.fanout.is_some() {
-            self.desk.ledger.await_partial_commit(routed.post, None, &mut routed.stored);
+            self.state.ledger.await_partial_commit(routed.post, None, &mut routed.stored);
             return Some(routed);
         }
         let RoutedEvents { post, stored, failed, .. } = *routed;
         if stored.is_empty() {
-            self.desk.ledger.send_stored_reply(sent, post, failed);
+            self.state.ledger.send_stored_reply(sent, post, failed);
         } else {
-            self.desk.ledger.add_waiting_entry(LedgerEntry::Post { post, session: None, stored, failed });
+            self.state.ledger.add_waiting_entry(LedgerEntry::Post { post, session: None, stored, failed });
         }
         None
     }
@@ -283,14 +283,14 @@ impl SessionOwner {
         may_batch: &mut bool,
     ) -> Option<usize> {
         events.front().filter(|(_, event)| *may_batch && is_batchable(event, origin))?;
-        let batch = BatchFanout::plan(&mut self.desk, events, origin);
+        let batch = BatchFanout::plan(&mut self.state, events, origin);
         *may_batch = batch.is_some();
         let mut batch = batch?;
         if let Some(of) = origin.session {
             self.renew_leases(at, of, events, &mut batch);
         }
         let count = batch.event_count();
-        self.fanout = batch.advance(&mut self.desk, at);
+        self.fanout = batch.advance(&mut self.state, at);
         Some(count)
     }
 
@@ -304,9 +304,9 @@ impl SessionOwner {
     ) {
         for (count, (_, event)) in (1..=batch.event_count()).zip(events) {
             if event.is_progress() {
-                acks::renew_lease(&mut self.desk, at, of, event);
+                acks::renew_lease(&mut self.state, at, of, event);
             }
-            if self.desk.spent >= DELIVERIES_PER_PART {
+            if self.state.spent >= DELIVERIES_PER_PART {
                 return batch.truncate(count);
             }
         }
@@ -314,27 +314,27 @@ impl SessionOwner {
 }
 
 /// Emits `event.rejected` in a session, for an event that could not be stored.
-pub fn emit_event_rejected(desk: &mut OwnerState, at: Moment, of: SessionRef, event: &SessionEvent) {
+pub fn emit_event_rejected(state: &mut OwnerState, at: Moment, of: SessionRef, event: &SessionEvent) {
     let payload = relay_events::event_rejected_payload(event.id(), &not_stored_error());
-    routing::queue_relay_event(desk, at, of, "event.rejected", Some(event), &payload);
+    routing::queue_relay_event(state, at, of, "event.rejected", Some(event), &payload);
 }
 
 /// Finds or opens a part's session. Returns `None` if the part needs no session or its session has ended.
 fn find_or_open_session(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     part: &PostPart,
 ) -> Result<Option<SessionRef>, PostRejection> {
     let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
     let version = part.events.front().filter(|_| part.opens).map(|(_, event)| event.version());
-    match desk.book.find(&part.session, at.now) {
+    match state.book.find(&part.session, at.now) {
         SessionLookup::Open(session) => Ok(Some(session)),
         // The session ended after the first part, so the remaining events are rejected one by one.
         _ if part.is_further => Ok(None),
         SessionLookup::Foreign => refusal(404, "session_id: no such session"),
         SessionLookup::Ended(SessionEnd::Closed) => refusal(410, CLOSED_BY_CLIENT),
         SessionLookup::Ended(SessionEnd::Left) => match session_to_open(part) {
-            Some((wanted, heartbeat)) => lifecycle::open_with_version(desk, at, &wanted, heartbeat, version).map(Some),
+            Some((wanted, heartbeat)) => lifecycle::open_with_version(state, at, &wanted, heartbeat, version).map(Some),
             None => refusal(
                 410,
                 "session_id: the session timed out; begin the body with a session.opened event to reopen it",
@@ -342,7 +342,7 @@ fn find_or_open_session(
         },
         SessionLookup::Unknown if part.events.is_empty() && &*part.session.name == LOCAL => Ok(None),
         SessionLookup::Unknown => match session_to_open(part) {
-            Some((wanted, heartbeat)) => lifecycle::open_with_version(desk, at, &wanted, heartbeat, version).map(Some),
+            Some((wanted, heartbeat)) => lifecycle::open_with_version(state, at, &wanted, heartbeat, version).map(Some),
             None => refusal(404, "session_id: no such session; begin the body with a session.opened event to open it"),
         },
     }

@@ -102,8 +102,8 @@ impl LogReplay {
     }
 
     /// Replays at most one event.
-    pub fn advance(&mut self, desk: &mut OwnerState, at: Moment) -> ReplayProgress {
-        let Some(session) = desk.book.get(self.session) else { return ReplayProgress::Over };
+    pub fn advance(&mut self, state: &mut OwnerState, at: Moment) -> ReplayProgress {
+        let Some(session) = state.book.get(self.session) else { return ReplayProgress::Over };
         let is_wanted = session.subscriptions.get(&self.subscription).is_some_and(|known| !known.is_over);
         if !is_wanted {
             return ReplayProgress::Over;
@@ -112,7 +112,7 @@ impl LogReplay {
             self.undrained = CoreMask::NONE;
             return ReplayProgress::Waits;
         }
-        let has_room = session.deliveries.len() < desk.shared.limits.session_pending_max.div_ceil(2);
+        let has_room = session.deliveries.len() < state.shared.limits.session_pending_max.div_ceil(2);
         if !self.is_confirmed || !self.undrained.is_empty() || !has_room {
             return ReplayProgress::Waits;
         }
@@ -120,32 +120,32 @@ impl LogReplay {
         let sequence = self.next;
         let oldest = session.oldest();
         if !self.is_start_checked {
-            let Some(is_skipped) = history::is_sequence_skipped(desk, at, self.session, self.after) else {
+            let Some(is_skipped) = history::is_sequence_skipped(state, at, self.session, self.after) else {
                 return ReplayProgress::Waits;
             };
-            self.gap = is_skipped.then(|| history::next_sequence(desk, self.session, self.after) - 1);
+            self.gap = is_skipped.then(|| history::next_sequence(state, self.session, self.after) - 1);
             self.is_start_checked = true;
         }
         if sequence >= self.end {
-            self.finish(desk, at);
+            self.finish(state, at);
             return ReplayProgress::Over;
         }
         // If an ack could not be stored, its delivery returns and would collide with the replayed one.
         let key = PendingKey { sequence, subscription: self.subscription };
-        if desk.ledger.is_delivery_ack_unstored(self.session, key) {
+        if state.ledger.is_delivery_ack_unstored(self.session, key) {
             return ReplayProgress::Waits;
         }
-        let posted = history::read_event(desk, at, self.session, sequence);
-        let next = history::next_sequence(desk, self.session, sequence);
+        let posted = history::read_event(state, at, self.session, sequence);
+        let next = history::next_sequence(state, self.session, sequence);
         let missing_from = match posted {
             LogRead::Loading => return ReplayProgress::Waits,
             LogRead::Missing => sequence,
             LogRead::Available(logged) => {
-                if desk.book.pause_if_behind(self.session, logged.event.json().len()) {
+                if state.book.pause_if_behind(self.session, logged.event.json().len()) {
                     return ReplayProgress::Waits;
                 }
                 if !logged.is_expired {
-                    self.replay_event(desk, at, key, &logged);
+                    self.replay_event(state, at, key, &logged);
                 }
                 sequence + 1
             }
@@ -158,10 +158,10 @@ impl LogReplay {
     }
 
     /// Delivers an event again if the subscription matches it. A delivery that is still pending keeps its attempts.
-    fn replay_event(&mut self, desk: &mut OwnerState, at: Moment, key: PendingKey, logged: &LoggedEvent) {
+    fn replay_event(&mut self, state: &mut OwnerState, at: Moment, key: PendingKey, logged: &LoggedEvent) {
         let sequence = key.sequence;
         let event = &logged.event;
-        let Some(session) = desk.book.get_mut(self.session) else { return };
+        let Some(session) = state.book.get_mut(self.session) else { return };
         let subscription = session.subscriptions.get_mut(&self.subscription);
         let Some(subscription) = subscription.filter(|known| known.filter.matches(&subject(event))) else { return };
         subscription.last_sequence = subscription.last_sequence.max(sequence);
@@ -171,9 +171,9 @@ impl LogReplay {
         self.replayed += 1;
         if session.deliveries.get(key).is_some() {
             if !is_queued {
-                attempts::send_attempt(desk, at, self.session, key, logged, None);
+                attempts::send_attempt(state, at, self.session, key, logged, None);
             }
-            return desk.book.refresh_session(self.session);
+            return state.book.refresh_session(self.session);
         }
         let mut attempt = None;
         if mode.is_tracked() {
@@ -184,28 +184,28 @@ impl LogReplay {
             }
             if let Some(pending) = session.deliveries.get(key) {
                 let track = Edit::Track(rows::pending(session.incarnation, key, pending, event));
-                desk.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
-                desk.ledger.add_edit(track, Some(LedgerEntry::Tracked(self.session, key)));
+                state.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
+                state.ledger.add_edit(track, Some(LedgerEntry::Tracked(self.session, key)));
             }
         }
         let cursor = session.cursor(sequence);
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
         if !is_queued
-            && desk.book.queue_live_attempt(self.session, event, false, &stamp, attempt)
-                >= desk.shared.limits.page_bytes()
-            && let Some(session) = desk.book.get_mut(self.session)
+            && state.book.queue_live_attempt(self.session, event, false, &stamp, attempt)
+                >= state.shared.limits.page_bytes()
+            && let Some(session) = state.book.get_mut(self.session)
         {
             self.undrained = session.viewers.request_write_confirmation();
         }
-        desk.book.refresh_session(self.session);
+        state.book.refresh_session(self.session);
     }
 
-    fn finish(&self, desk: &mut OwnerState, at: Moment) {
-        let Some(session) = desk.book.get(self.session) else { return };
+    fn finish(&self, state: &mut OwnerState, at: Moment) {
+        let Some(session) = state.book.get(self.session) else { return };
         let from = session.cursor(self.after);
         let to = session.cursor(self.last);
         let earliest = self.gap.map(|sequence| session.cursor(sequence));
         let payload = relay_events::replayed_payload_with_gap(&from, &to, self.replayed, earliest.as_deref());
-        routing::queue_relay_event(desk, at, self.session, "event.replayed", Some(&self.cause), &payload);
+        routing::queue_relay_event(state, at, self.session, "event.replayed", Some(&self.cause), &payload);
     }
 }

@@ -22,47 +22,47 @@ use crate::sessions::mail::{Outbound, SessionRef, StreamOrder};
 use crate::sessions::pending::fleet::Departure;
 use crate::sessions::relay_events;
 
-fn make_dormant(desk: &mut OwnerState, at: Moment, of: SessionRef) {
-    let streams = desk.book.get(of).map(|session| session.viewers.sorted_by_worker()).unwrap_or_default();
+fn make_dormant(state: &mut OwnerState, at: Moment, of: SessionRef) {
+    let streams = state.book.get(of).map(|session| session.viewers.sorted_by_worker()).unwrap_or_default();
     for (stream, _) in streams {
-        desk.book.queue_stream_instruction(of, stream, StreamOrder::End);
-        workers::detach_stream(desk, at, of, stream, Departure::Orderly, Duration::ZERO);
+        state.book.queue_stream_instruction(of, stream, StreamOrder::End);
+        workers::detach_stream(state, at, of, stream, Departure::Orderly, Duration::ZERO);
     }
-    let Some(session) = desk.book.get_mut(of) else { return };
+    let Some(session) = state.book.get_mut(of) else { return };
     session.missed = Vec::new();
     if !session.fetched.is_coming {
         session.fetched = FetchedEvents::default();
     }
     let dormancy = Dormancy {
         since_ms: unix_millis(at.time).saturating_sub(at.now.0.saturating_sub(session.last_client.0)),
-        expires_at: session.last_client.after(desk.shared.limits.subscription_expiry),
+        expires_at: session.last_client.after(state.shared.limits.subscription_expiry),
     };
     let untracked = session.subscriptions.iter().filter(|(_, one)| !one.mode.is_tracked());
     for number in untracked.map(|(number, _)| *number).collect::<Vec<_>>() {
-        desk.subscribers.remove(&desk.book, SubscriptionRef { session: of, number });
-        lifecycle::drop_subscription(desk, of, number);
+        state.subscribers.remove(&state.book, SubscriptionRef { session: of, number });
+        lifecycle::drop_subscription(state, of, number);
     }
-    desk.book.make_dormant(of, dormancy);
-    lifecycle::save_session(desk, of);
+    state.book.make_dormant(of, dormancy);
+    lifecycle::save_session(state, of);
 }
 
 impl SessionOwner {
     /// Times a session out or expires it, if that is due.
     pub(super) fn check_timeouts(&mut self, at: Moment, sent: &mut Outbound, of: SessionRef) {
-        let Some(session) = self.desk.book.get(of) else { return };
+        let Some(session) = self.state.book.get(of) else { return };
         if session.expires_at().is_some_and(|deadline| deadline.is_due(at.now)) {
             return self.expire_session(at, of, "no client connected within AEP_SUBSCRIPTION_EXPIRY");
         }
         let is_tracked = session.subscriptions.values().any(|one| one.mode.is_tracked() && !one.is_over);
-        let Some(last) = lifecycle::final_event_if_timed_out(&mut self.desk, at, of).map(Arc::new) else { return };
-        if !is_tracked || self.desk.shared.limits.subscription_expiry.is_zero() {
-            return self.endings.push_back(SessionEnding::of_session(&mut self.desk, at, of, SessionEnd::Left, last));
+        let Some(last) = lifecycle::final_event_if_timed_out(&mut self.state, at, of).map(Arc::new) else { return };
+        if !is_tracked || self.state.shared.limits.subscription_expiry.is_zero() {
+            return self.endings.push_back(SessionEnding::of_session(&mut self.state, at, of, SessionEnd::Left, last));
         }
-        self.desk.announcer.enqueue(of, last, true);
+        self.state.announcer.enqueue(of, last, true);
         self.route_announcements(at, sent);
         self.stalled.remove(&of);
-        make_dormant(&mut self.desk, at, of);
-        while let Some(oldest) = self.desk.book.oldest_dormant_over_limit() {
+        make_dormant(&mut self.state, at, of);
+        while let Some(oldest) = self.state.book.oldest_dormant_over_limit() {
             self.expire_session(
                 at,
                 oldest,
@@ -74,8 +74,8 @@ impl SessionOwner {
     /// Ends a session permanently, with a warning and a `subscription.expired` for each subscription. Its pending
     /// deliveries become dead letters.
     pub(crate) fn expire_session(&mut self, at: Moment, of: SessionRef, why: &str) {
-        let desk = &mut self.desk;
-        let Some(session) = desk.book.get(of) else { return };
+        let state = &mut self.state;
+        let Some(session) = state.book.get(of) else { return };
         let name = Arc::clone(&session.name);
         let mut notices = Vec::new();
         for (number, subscription) in session.subscriptions.iter().filter(|(_, one)| !one.is_over) {
@@ -84,16 +84,16 @@ impl SessionOwner {
             warn!(
                 "subscription {id} of session {name:?} expired: {why}; {pending} pending deliveries become dead letters"
             );
-            desk.metrics.session_subscriptions_expired.increment();
+            state.metrics.session_subscriptions_expired.increment();
             notices.push(relay_events::subscription_expired_payload(id));
         }
         for payload in notices {
-            routing::queue_relay_event(desk, at, of, "subscription.expired", None, &payload);
+            routing::queue_relay_event(state, at, of, "subscription.expired", None, &payload);
         }
         let fault = SessionProtocolError::new(ErrorCode::SessionError, "subscription expired");
         let last =
-            desk.announcer.event("session.closed", &name, None, &relay_events::session_error(&name, &fault), at.time);
+            state.announcer.event("session.closed", &name, None, &relay_events::session_error(&name, &fault), at.time);
         self.endings
-            .push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Left, Arc::new(last)).with_error(&fault));
+            .push_back(SessionEnding::of_session(state, at, of, SessionEnd::Left, Arc::new(last)).with_error(&fault));
     }
 }

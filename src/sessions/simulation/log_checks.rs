@@ -30,7 +30,7 @@ impl World {
                 let is_redriven = event.is_some_and(|event| self.redriven.contains(&event));
                 let is_promised = !is_redriven && sent.is_some_and(PostedEvent::is_guaranteed_logged);
                 // An unconfirmed event may exist only in memory, so a restart or an eviction can lose it.
-                let is_in_memory = missed.heard >= self.began && self.has_large_logs;
+                let is_in_memory = missed.received_at >= self.began && self.has_large_logs;
                 let is_lost = !is_in_memory && !is_promised;
                 let is_timeout = sent.is_none() && ["session.closed", "session.error"].contains(&&*missed.kind);
                 let may = is_lost

@@ -251,7 +251,7 @@ impl OpenAccounts {
         self.handle.clone()
     }
 
-    /// Starts the accounts thread, which passes results and revocations to `tell`. The thread finishes its queue and
+    /// Starts the accounts thread, which passes results and revocations to `on_message`. The thread finishes its queue and
     /// ends when all handles are dropped. With SQLite, also records the relay's `address` for other processes.
     ///
     /// # Errors
@@ -260,12 +260,12 @@ impl OpenAccounts {
         self,
         address: &str,
         metrics: Arc<CoreMetrics>,
-        tell: impl FnMut(AccountsMessage) + Send + 'static,
+        on_message: impl FnMut(AccountsMessage) + Send + 'static,
     ) -> Result<JoinHandle<()>, StoreError> {
         if let Some(directory) = &self.directory {
             directory.write_address(address)?;
         }
-        let worker = AccountsWorker::new(self, metrics, tell);
+        let worker = AccountsWorker::new(self, metrics, on_message);
         spawn("accounts", move || worker.run()).map_err(StoreError::Thread)
     }
 }

@@ -91,7 +91,7 @@ impl<S: Service> ServiceHost<S> {
     /// Returns whether to pass `input` to the service. This is always true outside a shutdown.
     pub(super) fn should_pass_to_service(&self, input: LateInput<'_>) -> bool {
         let resources = &self.context.resources;
-        !resources.draining || (resources.hears_late && self.service.hears_late(input))
+        !resources.draining || (resources.accepts_late_input && self.service.hears_late(input))
     }
 
     pub(super) fn stop_service(self) {

@@ -307,13 +307,13 @@ impl<P: Protocol> SimEngine<P> {
     fn report_closing(&mut self, core: usize) {
         let node = &mut self.cores[core];
         let sockets = node.out.sockets.iter_mut();
-        let mut told = Vec::new();
+        let mut to_notify = Vec::new();
         for (conn, socket) in sockets.filter(|(_, socket)| socket.is_closing()) {
             if !std::mem::replace(&mut socket.closing_reported, true) {
-                told.push(*conn);
+                to_notify.push(*conn);
             }
         }
-        for conn in told {
+        for conn in to_notify {
             node.protocol.on_closing(&mut node.out, conn);
             node.work = Work::Left;
         }

@@ -342,7 +342,7 @@ impl CursorWorld {
     }
 
     fn count_stalls(&mut self) {
-        let subscriptions = self.machine.cores.iter().flat_map(|core| core.protocol.reader.subscriptions().iter());
+        let subscriptions = self.machine.cores.iter().flat_map(|core| core.protocol.fanout.subscriptions().iter());
         self.stalls += subscriptions.filter(|(_, subscription)| subscription.is_catching_up()).count();
     }
 

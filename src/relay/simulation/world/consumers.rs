@@ -99,22 +99,22 @@ impl World {
     }
 
     pub(super) fn subscribe_random_client(&mut self) {
-        let parties = self.websocket_clients();
-        if parties.is_empty() {
+        let websockets = self.websocket_clients();
+        if websockets.is_empty() {
             return;
         }
-        let party = self.random.pick(&parties);
+        let client_index = self.random.pick(&websockets);
         let want = self.random_filter();
         let start = self.random_start();
-        self.send_subscribe(party, want, start);
+        self.send_subscribe(client_index, want, start);
     }
 
-    pub(super) fn send_subscribe(&mut self, party: usize, want: ModelFilter, start: ModelStart) {
-        if !self.is_open(party) || self.clients[party].subs.len() > 4 {
+    pub(super) fn send_subscribe(&mut self, client_index: usize, want: ModelFilter, start: ModelStart) {
+        if !self.is_open(client_index) || self.clients[client_index].subs.len() > 4 {
             return;
         }
         let step = self.step;
-        let client = &mut self.clients[party];
+        let client = &mut self.clients[client_index];
         let id = format!("sub{}", client.next_sub);
         client.next_sub += 1;
         let from = match &start {
@@ -124,31 +124,31 @@ impl World {
         };
         let text = format!(r#"{{"type":"subscribe","id":"{id}","filter":{}{from}}}"#, want.json());
         client.subs.push(ModelSubscription { id, want, start, live: true, asked: step, answered: None, ended: false });
-        self.send(party, &text);
+        self.send(client_index, &text);
     }
 
     pub(super) fn unsubscribe(&mut self) {
-        let parties = self.websocket_clients();
-        if parties.is_empty() {
+        let websockets = self.websocket_clients();
+        if websockets.is_empty() {
             return;
         }
-        let party = self.random.pick(&parties);
-        let open = self.is_open(party);
-        let client = &mut self.clients[party];
+        let client_index = self.random.pick(&websockets);
+        let open = self.is_open(client_index);
+        let client = &mut self.clients[client_index];
         let Some(sub) = client.subs.iter_mut().find(|sub| !sub.ended && sub.answered.is_some()).filter(|_| open) else {
             return;
         };
         sub.ended = true;
         let text = format!(r#"{{"type":"unsubscribe","id":"{}"}}"#, sub.id);
-        self.send(party, &text);
+        self.send(client_index, &text);
     }
 
     pub(super) fn send_roster_or_ping(&mut self) {
-        let parties = self.websocket_clients();
-        if !parties.is_empty() {
-            let party = self.random.pick(&parties);
+        let websockets = self.websocket_clients();
+        if !websockets.is_empty() {
+            let client_index = self.random.pick(&websockets);
             let text = self.random.pick(&[r#"{"type":"roster","id":"r"}"#, r#"{"type":"ping","t":1}"#]);
-            self.send(party, text);
+            self.send(client_index, text);
         }
     }
 
@@ -196,8 +196,8 @@ impl World {
             self.open_stream(core, want, ModelStart::Positions(seen), true);
         } else {
             self.connect_websocket();
-            let party = self.clients.len() - 1;
-            self.send_subscribe(party, want, ModelStart::Positions(seen));
+            let client_index = self.clients.len() - 1;
+            self.send_subscribe(client_index, want, ModelStart::Positions(seen));
         }
     }
 

@@ -114,39 +114,39 @@ impl World {
 
     /// Picks a random WebSocket client. Returns `None` if it is closing.
     fn random_open_websocket(&mut self) -> Option<usize> {
-        let parties = self.websocket_clients();
-        if parties.is_empty() {
+        let websockets = self.websocket_clients();
+        if websockets.is_empty() {
             return None;
         }
-        let party = self.random.pick(&parties);
-        self.is_open(party).then_some(party)
+        let client_index = self.random.pick(&websockets);
+        self.is_open(client_index).then_some(client_index)
     }
 
-    pub(super) fn send(&mut self, party: usize, text: &str) {
-        let at = self.clients[party].at;
+    pub(super) fn send(&mut self, client_index: usize, text: &str) {
+        let at = self.clients[client_index].at;
         if let Some(socket) = self.machine.socket(at).filter(|socket| !socket.is_closing()) {
             socket.inbox.push_back(text.as_bytes().to_vec());
         }
     }
 
-    pub(super) fn is_open(&mut self, party: usize) -> bool {
-        let at = self.clients[party].at;
+    pub(super) fn is_open(&mut self, client_index: usize) -> bool {
+        let at = self.clients[client_index].at;
         self.machine.socket(at).is_some_and(|socket| !socket.is_closing())
     }
 
     /// Makes a WebSocket client publish events to its own session.
     pub(super) fn publish_over_websocket(&mut self) {
-        let Some(party) = self.random_open_websocket() else { return };
-        let owned = self.sessions.iter().position(|session| session.emitter == Some(party));
+        let Some(client_index) = self.random_open_websocket() else { return };
+        let owned = self.sessions.iter().position(|session| session.emitter == Some(client_index));
         // Only an unused session is certain to have no events in flight from another source.
         let fresh = self.sessions.iter().rposition(|session| session.emitter.is_none() && session.events.is_empty());
         let Some(session) = owned.or(fresh) else { return };
-        self.sessions[session].emitter = Some(party);
+        self.sessions[session].emitter = Some(client_index);
         for _ in 0..=self.random.index(4) {
             let event = self.next_event(session, self.is_even_step());
             self.sent[event].sends += 1;
             let raw = self.sent[event].raw.clone();
-            self.send(party, &raw);
+            self.send(client_index, &raw);
         }
     }
 
@@ -156,7 +156,7 @@ impl World {
 
     /// Sends a command for a random session from a random WebSocket client.
     pub(super) fn send_random_command(&mut self) {
-        let Some(party) = self.random_open_websocket() else { return };
+        let Some(client_index) = self.random_open_websocket() else { return };
         let session = self.random.index(self.sessions.len());
         let kind = self.random.pick(&["control.cancel", "control.cancel", "control.pause"]);
         let event = self.create_event(Some(session), kind, false);
@@ -165,7 +165,7 @@ impl World {
         for _ in 0..copies {
             self.sent[event].sends += 1;
             let raw = self.sent[event].raw.clone();
-            self.send(party, &raw);
+            self.send(client_index, &raw);
         }
     }
 }

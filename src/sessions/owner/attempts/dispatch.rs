@@ -13,26 +13,26 @@ use crate::sessions::owner::state::OwnerState;
 const DELIVERIES_PER_CALL: usize = 64;
 
 /// Sends queued deliveries while the session has a live stream and its queues have capacity.
-pub(crate) fn send_queued(desk: &mut OwnerState, at: Moment, of: SessionRef) {
+pub(crate) fn send_queued(state: &mut OwnerState, at: Moment, of: SessionRef) {
     let mut spent = 0;
     while spent < DELIVERIES_PER_CALL
-        && let Some(session) = desk.book.get_mut(of)
+        && let Some(session) = state.book.get_mut(of)
         && let Some((from, key, worker)) = session.next_queued_delivery(at.now)
         && from.is_due(at.now)
     {
         spent += 1;
-        match history::read_event(desk, at, of, key.sequence) {
+        match history::read_event(state, at, of, key.sequence) {
             LogRead::Loading => return,
-            LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
+            LogRead::Missing => history::drop_deliveries(state, of, key.sequence),
             LogRead::Available(logged) => {
-                if desk.book.pause_if_behind(of, logged.event.json().len()) {
+                if state.book.pause_if_behind(of, logged.event.json().len()) {
                     return;
                 }
-                let Some(session) = desk.book.get_mut(of) else { return };
+                let Some(session) = state.book.get_mut(of) else { return };
                 session.deliveries.dequeue(key, at.now);
                 session.last_traffic = at.now;
                 spent += cost(&logged.event) - 1;
-                super::send_attempt(desk, at, of, key, &logged, worker);
+                super::send_attempt(state, at, of, key, &logged, worker);
             }
         }
     }

@@ -29,10 +29,10 @@ pub const HELD_TIME: Duration = Duration::from_millis(100);
 const TIMERS_PER_DELIVERY: usize = 64;
 
 /// Handles a session's due deliveries, within the work limit `left`.
-pub fn handle_due_deliveries(desk: &mut OwnerState, at: Moment, of: SessionRef, left: &mut usize) {
+pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef, left: &mut usize) {
     let mut timers = 0;
     while *left > 0
-        && let Some(session) = desk.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))
+        && let Some(session) = state.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))
         && let Some(key) = session.deliveries.due(at.now)
     {
         // A connected worker was not idle while it held this delivery, so the idle timeout starts now.
@@ -49,13 +49,13 @@ pub fn handle_due_deliveries(desk: &mut OwnerState, at: Moment, of: SessionRef, 
             continue;
         }
         *left -= 1;
-        match history::read_event(desk, at, of, key.sequence) {
+        match history::read_event(state, at, of, key.sequence) {
             LogRead::Loading => return,
-            LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
+            LogRead::Missing => history::drop_deliveries(state, of, key.sequence),
             LogRead::Available(logged) => {
                 *left = left.saturating_sub(cost(&logged.event) - 1);
-                if !desk.book.pause_if_behind(of, logged.event.json().len()) {
-                    retry_or_dead_letter(desk, at, of, &logged);
+                if !state.book.pause_if_behind(of, logged.event.json().len()) {
+                    retry_or_dead_letter(state, at, of, &logged);
                 }
             }
         }
@@ -77,18 +77,18 @@ fn defer_attempt(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool
 }
 
 /// Retries or dead-letters the first due delivery, whose event is `logged`.
-fn retry_or_dead_letter(desk: &mut OwnerState, at: Moment, of: SessionRef, logged: &LoggedEvent) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+fn retry_or_dead_letter(state: &mut OwnerState, at: Moment, of: SessionRef, logged: &LoggedEvent) {
+    let Some(session) = state.book.get_mut(of) else { return };
     match session.deliveries.take_due(at.now) {
         None => {}
-        Some(DueDelivery::Attempt(key)) => send_attempt(desk, at, of, key, logged, None),
-        Some(DueDelivery::DeadLetter(key, pending, _)) if !desk.ledger.can_accept_edits() => {
+        Some(DueDelivery::Attempt(key)) => send_attempt(state, at, of, key, logged, None),
+        Some(DueDelivery::DeadLetter(key, pending, _)) if !state.ledger.can_accept_edits() => {
             session.deliveries.track(key, pending);
             session.held_until = at.now.after(HELD_TIME);
         }
         Some(DueDelivery::DeadLetter(key, pending, why)) => {
             let fault = dead_letter_error_json(why, &pending);
-            routing::dead_letter(desk, at, of, key, &pending, &fault, logged.event.json());
+            routing::dead_letter(state, at, of, key, &pending, &fault, logged.event.json());
         }
     }
 }
@@ -103,7 +103,7 @@ fn dead_letter_error_json(why: DeadLetterReason, pending: &Pending) -> Vec<u8> {
 
 /// Sends an attempt to all live streams, or `to` one worker. `event.redelivered` precedes an event sent before.
 pub(super) fn send_attempt(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     of: SessionRef,
     key: PendingKey,
@@ -111,23 +111,23 @@ pub(super) fn send_attempt(
     to: Option<WorkerId>,
 ) {
     let at_ms = unix_millis(at.time);
-    let Some(session) = desk.book.get_mut(of) else { return };
+    let Some(session) = state.book.get_mut(of) else { return };
     let before = session.deliveries.get(key).map_or(0, Pending::attempts);
     let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, &logged.event, at) else { return };
     let Some(subscription) = session.subscriptions.get(&key.subscription) else { return };
     let PendingKey { sequence, subscription: number } = key;
-    desk.ledger.add_retried_edit(Edit::Attempt {
+    state.ledger.add_retried_edit(Edit::Attempt {
         session: session.incarnation,
         sequence,
         subscription: number,
         attempts: attempt.number,
         at_ms,
     });
-    desk.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
+    state.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
     let notice = attempt.again.then(|| {
         let payload = relay_events::redelivered_payload(logged.event.id(), &subscription.id, attempt.number);
         let cursor = session.cursor(session.readable_end() - 1);
-        desk.announcer.unlogged_event("event.redelivered", &session.name, &cursor, &payload, at.time)
+        state.announcer.unlogged_event("event.redelivered", &session.name, &cursor, &payload, at.time)
     });
     let cursor = session.cursor(sequence);
     let stamp = DeliveryStamp { mode: logged.mode.max(subscription.mode), place: Some((sequence, &cursor)) };
@@ -138,8 +138,8 @@ pub(super) fn send_attempt(
     let messages = messages.chain([(&logged.event, has_id, stamp, Some(lease))]);
     if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.viewers.worker_stream(worker))) {
         session.deliveries.assign_worker(key, worker, is_named);
-        if let Some(worker) = session.viewers.get_mut(stream).and_then(|viewer| viewer.name.clone()) {
-            desk.ledger.add_delivery_edit(DeliveryEdit::SaveLease(LeaseRow {
+        if let Some(worker) = session.viewers.get_mut(stream).and_then(|attached| attached.name.clone()) {
+            state.ledger.add_delivery_edit(DeliveryEdit::SaveLease(LeaseRow {
                 session: session.incarnation,
                 sequence,
                 subscription: number,
@@ -154,13 +154,13 @@ pub(super) fn send_attempt(
             write_attempt(&mut text, event, has_id.then(|| event.id()), &stamp, lease, session.version)
         });
         session.viewers.record_sent_bytes(text.len());
-        desk.book.queue_stream_instruction(of, stream, StreamOrder::Send(text));
+        state.book.queue_stream_instruction(of, stream, StreamOrder::Send(text));
     } else {
         messages.for_each(|(event, has_id, stamp, lease)| {
-            _ = desk.book.queue_live_attempt(of, event, has_id, &stamp, lease)
+            _ = state.book.queue_live_attempt(of, event, has_id, &stamp, lease)
         });
     }
     if let Some(notice) = notice {
-        desk.announcer.enqueue(of, Arc::new(notice), false);
+        state.announcer.enqueue(of, Arc::new(notice), false);
     }
 }

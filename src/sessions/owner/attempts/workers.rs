@@ -14,27 +14,27 @@ use crate::store::{DeliveryEdit, Edit, RejectionRow, ReleaseRow};
 
 /// Attaches a stream. A named worker keeps its leases, and its previous stream is ended.
 pub(crate) fn attach_stream(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     of: SessionRef,
     stream: StreamAddress,
     options: StreamOptions,
 ) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+    let Some(session) = state.book.get_mut(of) else { return };
     let (worker, replaced) = session.viewers.attach_worker(stream, options.worker);
     let lost = session.deliveries.handle_worker_attach(worker, options.resumed.as_deref(), at.now);
-    revoke_leases(desk, at, of, lost, Departure::Declared);
+    revoke_leases(state, at, of, lost, Departure::Declared);
     if let Some(replaced) = replaced {
-        desk.book.queue_stream_instruction(of, replaced, StreamOrder::End);
+        state.book.queue_stream_instruction(of, replaced, StreamOrder::End);
     }
 }
 
 /// Handles a named worker's heartbeat. A worker that `is_draining` gets no more shared deliveries on its stream.
-pub(crate) fn handle_heartbeat(desk: &mut OwnerState, at: Moment, of: SessionRef, name: &str, is_draining: bool) {
-    let Some(session) = desk.book.get_mut(of) else { return };
-    if let Some(viewer) = session.viewers.stream_by_name_mut(name).filter(|_| is_draining) {
-        viewer.is_draining = true;
-        session.deliveries.record_worker_departure(viewer.worker, Departure::Declared, at.now);
+pub(crate) fn handle_heartbeat(state: &mut OwnerState, at: Moment, of: SessionRef, name: &str, is_draining: bool) {
+    let Some(session) = state.book.get_mut(of) else { return };
+    if let Some(attached) = session.viewers.stream_by_name_mut(name).filter(|_| is_draining) {
+        attached.is_draining = true;
+        session.deliveries.record_worker_departure(attached.worker, Departure::Declared, at.now);
     } else if let Some(worker) = session.viewers.worker_id_by_name(name) {
         session.deliveries.record_worker_activity(worker, at.now);
     }
@@ -43,37 +43,41 @@ pub(crate) fn handle_heartbeat(desk: &mut OwnerState, at: Moment, of: SessionRef
 /// Removes a stream. A named worker that is not draining keeps its health and leases: for `grace`, or until they run
 /// out if the relay dismissed it.
 pub(crate) fn detach_stream(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     of: SessionRef,
     stream: StreamAddress,
     why: Departure,
     grace: Duration,
 ) {
-    let Some(session) = desk.book.get_mut(of) else { return };
-    let Some(viewer) = session.viewers.get_mut(stream) else { return };
+    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(attached) = session.viewers.get_mut(stream) else { return };
     session.last_client = at.now;
     let why = match why {
-        _ if viewer.is_dismissed => Departure::Orderly,
-        Departure::Failure if viewer.is_draining => Departure::Declared,
+        _ if attached.is_dismissed => Departure::Orderly,
+        Departure::Failure if attached.is_draining => Departure::Declared,
         _ => why,
     };
-    session.deliveries.record_worker_departure(viewer.worker, why, at.now);
-    let may_return = viewer.name.is_some() && !viewer.is_draining && (viewer.is_dismissed || !grace.is_zero());
-    if may_return && session.deliveries.has_worker_record(viewer.worker) {
-        session.deliveries.keep_leases_for_reconnect(viewer.worker, (!viewer.is_dismissed).then_some(grace), at.now);
+    session.deliveries.record_worker_departure(attached.worker, why, at.now);
+    let may_return = attached.name.is_some() && !attached.is_draining && (attached.is_dismissed || !grace.is_zero());
+    if may_return && session.deliveries.has_worker_record(attached.worker) {
+        session.deliveries.keep_leases_for_reconnect(
+            attached.worker,
+            (!attached.is_dismissed).then_some(grace),
+            at.now,
+        );
         session.last_traffic = at.now;
         return session.viewers.detach_keeping_worker_id(stream);
     }
-    let held = session.deliveries.remove_worker(viewer.worker);
+    let held = session.deliveries.remove_worker(attached.worker);
     session.viewers.detach(stream.0, stream.1);
     session.is_version_chosen &= !session.viewers.is_empty();
-    revoke_leases(desk, at, of, held, why);
+    revoke_leases(state, at, of, held, why);
 }
 
 /// Removes the workers that have not reconnected in time, or have stopped answering.
-pub(crate) fn run_timers(desk: &mut OwnerState, at: Moment, of: SessionRef) {
-    while let Some(session) = desk.book.get_mut(of)
+pub(crate) fn run_timers(state: &mut OwnerState, at: Moment, of: SessionRef) {
+    while let Some(session) = state.book.get_mut(of)
         && let Some((_, worker)) = session.deliveries.next_worker_removal().filter(|(due, _)| due.is_due(at.now))
     {
         let best = session.deliveries.best_worker_health(session.viewers.assignable_workers());
@@ -81,24 +85,24 @@ pub(crate) fn run_timers(desk: &mut OwnerState, at: Moment, of: SessionRef) {
             None => {
                 session.viewers.forget_worker_name(worker);
                 let held = session.deliveries.remove_worker(worker);
-                revoke_leases(desk, at, of, held, Departure::Failure);
+                revoke_leases(state, at, of, held, Departure::Failure);
             }
             // A client without a name may not reconnect, and nothing could replace it.
             Some((_, false)) if best >= Some(WorkerHealth::MissedOne) => {
                 session.deliveries.postpone_worker_removal(worker, at.now);
             }
             Some((stream, _)) => {
-                desk.book.queue_stream_instruction(of, stream, StreamOrder::End);
-                detach_stream(desk, at, of, stream, Departure::Orderly, Duration::ZERO);
+                state.book.queue_stream_instruction(of, stream, StreamOrder::End);
+                detach_stream(state, at, of, stream, Departure::Orderly, Duration::ZERO);
             }
         }
     }
 }
 
 /// Makes leased deliveries available to all workers, and stores that.
-fn revoke_leases(desk: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<PendingKey>, why: Departure) {
-    let Some(session) = desk.book.get_mut(of) else { return };
-    desk.spent += keys.len();
+fn revoke_leases(state: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<PendingKey>, why: Departure) {
+    let Some(session) = state.book.get_mut(of) else { return };
+    state.spent += keys.len();
     for key in keys {
         session.last_traffic = at.now;
         session.deliveries.revoke_lease(key, why, at.now);
@@ -106,14 +110,14 @@ fn revoke_leases(desk: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<Pe
         let session = session.incarnation;
         let PendingKey { sequence, subscription } = key;
         let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.is_suspect().into() };
-        desk.ledger.add_delivery_edit(DeliveryEdit::ReleaseLease(row));
+        state.ledger.add_delivery_edit(DeliveryEdit::ReleaseLease(row));
         // Without this row, a restart would give back the attempt that the failure used.
-        if let Some(nack) = pending.nack().filter(|_| desk.ledger.can_accept_edits()) {
+        if let Some(nack) = pending.nack().filter(|_| state.ledger.can_accept_edits()) {
             let attempt = pending.attempts();
             let at_ms = unix_millis(at.time);
             let error = nack.error.to_string();
             let row = RejectionRow { session, sequence, subscription, attempt, at_ms, error, retryable: true };
-            desk.ledger.add_retried_edit(Edit::Reject(row));
+            state.ledger.add_retried_edit(Edit::Reject(row));
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::sessions::pending::{Pending, PendingKey};
 /// Removes the subscriptions that do not take `event` from `matched`, and records why in the event's receipt. Returns
 /// whether a removed subscription belongs to the session `own`, whose log must then not get an untracked copy.
 pub(super) fn retain_accepting_subscriptions(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
     own: Option<SessionRef>,
@@ -33,23 +33,23 @@ pub(super) fn retain_accepting_subscriptions(
     let mut skips_own = false;
     let mut repeats = Vec::new();
     matched.retain(|&MatchedSubscription { by, mode }| {
-        let Some(session) = desk.book.get(by.session).filter(|_| mode.is_tracked()) else { return true };
+        let Some(session) = state.book.get(by.session).filter(|_| mode.is_tracked()) else { return true };
         let incarnation = session.incarnation;
         let is_id_limit_reached = session.deliveries.is_event_id_at_limit(event.id());
         let fingerprint = content.for_subscription(incarnation, by.number);
-        if desk.ledger.dedup_window().contains(fingerprint, at.now) {
+        if state.ledger.dedup_window().contains(fingerprint, at.now) {
             event.mark_subscriber_matched();
             event.receipt().mark_duplicate();
             repeats.push(by.session);
-        } else if is_id_limit_reached || !has_pending_capacity(desk, by, taken + 1) {
-            record_full_subscription(desk, at, event, by);
+        } else if is_id_limit_reached || !has_pending_capacity(state, by, taken + 1) {
+            record_full_subscription(state, at, event, by);
         } else {
             taken += 1;
             event.receipt().mark_accepted();
-            desk.ledger.record_fingerprint(incarnation, fingerprint, at, &desk.shared);
+            state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
             return true;
         }
-        desk.spent += 1;
+        state.spent += 1;
         skips_own |= own == Some(by.session);
         false
     });
@@ -61,78 +61,78 @@ pub(super) fn retain_accepting_subscriptions(
 
 /// Remembers that subscriptions take a dead letter's event again, so that a producer's retry is a duplicate.
 pub(super) fn record_redrive_fingerprints(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
     matched: &[MatchedSubscription],
 ) {
     let content = Fingerprint::from_event(event.json());
     for MatchedSubscription { by, .. } in matched {
-        let Some(incarnation) = desk.book.get(by.session).map(|session| session.incarnation) else { continue };
+        let Some(incarnation) = state.book.get(by.session).map(|session| session.incarnation) else { continue };
         let fingerprint = content.for_subscription(incarnation, by.number);
-        if !desk.ledger.dedup_window().contains(fingerprint, at.now) {
-            desk.ledger.record_fingerprint(incarnation, fingerprint, at, &desk.shared);
+        if !state.ledger.dedup_window().contains(fingerprint, at.now) {
+            state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
         }
     }
 }
 
 /// Returns whether a subscription may have another pending delivery, and there is memory for `count` of them.
-pub(super) fn has_pending_capacity(desk: &mut OwnerState, of: SubscriptionRef, count: usize) -> bool {
-    let pending = desk.book.get(of.session).map_or(0, |session| session.deliveries.count(of.number));
-    pending < desk.shared.limits.session_pending_max
-        && desk.book.can_add_delivery(of.session)
-        && desk.book.evict_until_free(count * PENDING_BYTES)
+pub(super) fn has_pending_capacity(state: &mut OwnerState, of: SubscriptionRef, count: usize) -> bool {
+    let pending = state.book.get(of.session).map_or(0, |session| session.deliveries.count(of.number));
+    pending < state.shared.limits.session_pending_max
+        && state.book.can_add_delivery(of.session)
+        && state.book.evict_until_free(count * PENDING_BYTES)
 }
 
-fn record_full_subscription(desk: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
-    let Some(session) = desk.book.get(of.session) else { return };
+fn record_full_subscription(state: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
+    let Some(session) = state.book.get(of.session) else { return };
     let Some(subscription) = session.subscriptions.get(&of.number) else { return };
     let full = FullSubscription {
-        core: desk.core,
+        core: state.core,
         address: [of.session.slot, of.session.generation, of.number],
         id: Arc::from(&*subscription.id),
         session: Arc::clone(&session.name),
     };
     if !event.receipt().record_full_subscription(full) {
-        store_overflow_dead_letter(desk, at, event, of);
+        store_overflow_dead_letter(state, at, event, of);
     }
 }
 
 /// Stores a dead letter for each of this core's subscriptions that had no room for an accepted event.
 pub(crate) fn dead_letter_full_subscriptions(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
 ) -> Result<(), NotStored> {
-    if !desk.ledger.can_accept_edits() {
+    if !state.ledger.can_accept_edits() {
         return Err(NotStored);
     }
     let own: Vec<_> =
-        event.receipt().full_subscriptions().iter().filter(|full| full.core == desk.core).cloned().collect();
+        event.receipt().full_subscriptions().iter().filter(|full| full.core == state.core).cloned().collect();
     let content = Fingerprint::from_event(event.json());
     for FullSubscription { address: [slot, generation, number], .. } in own {
         let of = SubscriptionRef { session: SessionRef { slot, generation }, number };
-        let session = desk.book.get(of.session).filter(|session| session.subscriptions.contains_key(&number));
+        let session = state.book.get(of.session).filter(|session| session.subscriptions.contains_key(&number));
         let Some(incarnation) = session.map(|session| session.incarnation) else { continue };
         // A retry gets no second dead letter, but is delivered once there is room.
         let fingerprint = content.for_subscription(incarnation, number).for_overflow_dead_letter();
-        if desk.ledger.dedup_window().contains(fingerprint, at.now) {
+        if state.ledger.dedup_window().contains(fingerprint, at.now) {
             event.receipt().mark_duplicate();
         } else {
-            desk.ledger.record_fingerprint(incarnation, fingerprint, at, &desk.shared);
-            store_overflow_dead_letter(desk, at, event, of);
+            state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
+            store_overflow_dead_letter(state, at, event, of);
         }
     }
     Ok(())
 }
 
 /// Stores a dead letter for an event that was never pending.
-fn store_overflow_dead_letter(desk: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
-    desk.spent += cost(event);
+fn store_overflow_dead_letter(state: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
+    state.spent += cost(event);
     // Sequence 0 stands for an event that is not in the log.
     let key = PendingKey { sequence: 0, subscription: of.number };
     let pending = Pending::new(event.id(), event.retry().unwrap_or_default(), None, 0);
-    dead_letter(desk, at, of.session, key, &pending, &too_many_pending_error().to_json(), event.json());
+    dead_letter(state, at, of.session, key, &pending, &too_many_pending_error().to_json(), event.json());
 }
 
 /// Returns the error in the dead letter of a full subscription.

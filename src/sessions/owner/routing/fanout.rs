@@ -44,11 +44,11 @@ pub(crate) struct BatchFanout {
 impl BatchFanout {
     /// Plans the delivery of the first events that need no storage. Returns `None` if batching gains nothing.
     pub(crate) fn plan(
-        desk: &mut OwnerState,
+        state: &mut OwnerState,
         events: &VecDeque<(u32, Arc<SessionEvent>)>,
         origin: &Origin,
     ) -> Option<Self> {
-        let is_stored = |of| desk.book.get(of).is_none_or(|one| one.has_ended() || one.replayable_since.is_some());
+        let is_stored = |of| state.book.get(of).is_none_or(|one| one.has_ended() || one.replayable_since.is_some());
         if events.len() < 2 || origin.session.is_some_and(is_stored) {
             return None;
         }
@@ -61,7 +61,7 @@ impl BatchFanout {
             if let Some((_, _, bits)) = groups.iter_mut().find(|(other, ..)| *other == subject) {
                 *bits |= 1 << count;
             } else if matches < MATCHES_MAX {
-                let matched = desk.subscribers.matching(&desk.book, event, origin);
+                let matched = state.subscribers.matching(&state.book, event, origin);
                 matches += matched.len();
                 if matches < 2 || matched.iter().any(|one| one.mode.is_tracked() || is_stored(one.by.session)) {
                     break;
@@ -81,7 +81,7 @@ impl BatchFanout {
             targets.extend(matched.iter().map(|one| (one.by.session, Some(one.by.number), bits)));
         }
         targets.sort_by_key(|(session, ..)| *session);
-        let events = events.iter().take(count).map(|(_, event)| PreparedEvent::new(&desk.book, Arc::clone(event)));
+        let events = events.iter().take(count).map(|(_, event)| PreparedEvent::new(&state.book, Arc::clone(event)));
         let events: Vec<_> = events.collect();
         Some(Self { packed: batch::pack_log_records(&events), events, targets, done: 0 })
     }
@@ -103,7 +103,7 @@ impl BatchFanout {
     }
 
     /// Serves the next sessions. Returns the batch if some are left.
-    pub(crate) fn advance(mut self, desk: &mut OwnerState, at: Moment) -> Option<Self> {
+    pub(crate) fn advance(mut self, state: &mut OwnerState, at: Moment) -> Option<Self> {
         let mut bytes = 0;
         let mut events = Vec::new();
         for targets in self.targets[self.done..].chunk_by(|one, next| one.0 == next.0) {
@@ -112,7 +112,7 @@ impl BatchFanout {
             }
             self.done += targets.len();
             let to = targets[0].0;
-            let Some(session) = desk.book.get_mut(to).filter(|session| !session.has_ended()) else { continue };
+            let Some(session) = state.book.get_mut(to).filter(|session| !session.has_ended()) else { continue };
             let all = targets.iter().fold(0, |all, (_, _, bits)| all | bits);
             for (_, number, bits) in targets {
                 let Some(known) = number.and_then(|number| session.subscriptions.get_mut(&number)) else { continue };
@@ -120,14 +120,14 @@ impl BatchFanout {
                 known.last_sequence = known.last_sequence.max(session.log.next() + u64::from(up_to_its_last) - 1);
             }
             if let Some(row) = rows::reserve_sequences(session) {
-                desk.ledger.add_retried_edit(Edit::SaveSession(row));
+                state.ledger.add_retried_edit(Edit::SaveSession(row));
             }
             events.clear();
             events.extend(self.events.iter().enumerate().filter(|(bit, _)| (all >> bit) & 1 == 1).map(|(_, one)| one));
             let packed = (events.len() == self.events.len()).then_some(&self.packed);
-            bytes += desk.book.append_batch(to, &events, packed, at.now);
-            desk.spent += events.len();
-            desk.book.refresh_session(to);
+            bytes += state.book.append_batch(to, &events, packed, at.now);
+            state.spent += events.len();
+            state.book.refresh_session(to);
         }
         (self.done < self.targets.len()).then_some(self)
     }

@@ -12,8 +12,14 @@ use crate::sessions::pending::lease::AckTarget;
 use crate::store::Edit;
 
 /// Sends an event to the live streams, if there are any, and begins its first attempts.
-pub(super) fn send(desk: &mut OwnerState, at: Moment, to: SessionRef, event: &SessionEvent, delivery: &LoggedDelivery) {
-    let Some(session) = desk.book.get_mut(to).filter(|session| session.viewers.has_live()) else { return };
+pub(super) fn send(
+    state: &mut OwnerState,
+    at: Moment,
+    to: SessionRef,
+    event: &SessionEvent,
+    delivery: &LoggedDelivery,
+) {
+    let Some(session) = state.book.get_mut(to).filter(|session| session.viewers.has_live()) else { return };
     let LoggedDelivery { sequence, mode, .. } = *delivery;
     let mut highest = delivery.attempt;
     let mut is_queued = mode.is_tracked();
@@ -32,14 +38,14 @@ pub(super) fn send(desk: &mut OwnerState, at: Moment, to: SessionRef, event: &Se
             let session = session.incarnation;
             let attempts = attempt.number;
             let at_ms = unix_millis(at.time);
-            desk.ledger.add_retried_edit(Edit::Attempt { session, sequence, subscription, attempts, at_ms });
+            state.ledger.add_retried_edit(Edit::Attempt { session, sequence, subscription, attempts, at_ms });
         }
     }
     // The subscriptions may have become work queues while the event was held.
     if !is_queued {
         session.last_shown = sequence;
         let cursor = session.cursor(sequence);
-        desk.book.queue_live_attempt(
+        state.book.queue_live_attempt(
             to,
             event,
             true,
@@ -66,33 +72,33 @@ pub(crate) fn begin_attempts_before_ack(session: &mut OpenSession, target: AckTa
 }
 
 /// Sends the held events that no longer wait for a commit.
-pub(crate) fn release_held_events(desk: &mut OwnerState, at: Moment, of: SessionRef) {
-    while let Some(session) = desk.book.get(of)
+pub(crate) fn release_held_events(state: &mut OwnerState, at: Moment, of: SessionRef) {
+    while let Some(session) = state.book.get(of)
         && let Some((sequence, copy)) = session.held.first()
         && session.deliveries.is_stored(sequence)
     {
         let is_withdrawn = session.held.is_withdrawn(sequence);
         match copy.map(|event| event.json().len()) {
-            None => desk.book.pause_live_streams(of),
-            Some(bytes) => _ = desk.book.pause_if_behind(of, bytes),
+            None => state.book.pause_live_streams(of),
+            Some(bytes) => _ = state.book.pause_if_behind(of, bytes),
         }
-        let Some((delivery, event)) = desk.book.take_held_event(of).filter(|_| !is_withdrawn) else { continue };
-        desk.spent += cost(&event);
+        let Some((delivery, event)) = state.book.take_held_event(of).filter(|_| !is_withdrawn) else { continue };
+        state.spent += cost(&event);
         // A redriven event is sent although it has expired.
         let is_expired = expires_at(&event, at).is_some_and(|deadline| deadline.is_due(at.now));
-        if !is_expired || is_redriven(desk, of, &delivery) {
-            send(desk, at, of, &event, &delivery);
+        if !is_expired || is_redriven(state, of, &delivery) {
+            send(state, at, of, &event, &delivery);
         }
     }
-    if let Some(session) = desk.book.get_mut(of) {
+    if let Some(session) = state.book.get_mut(of) {
         session.held.trim(session.log.first());
     }
-    desk.book.refresh_session(of);
+    state.book.refresh_session(of);
 }
 
 /// Returns whether an event that has an expiry time is pending without one.
-fn is_redriven(desk: &OwnerState, of: SessionRef, delivery: &LoggedDelivery) -> bool {
+fn is_redriven(state: &OwnerState, of: SessionRef, delivery: &LoggedDelivery) -> bool {
     let keys =
         delivery.subscriptions.iter().map(|&subscription| PendingKey { sequence: delivery.sequence, subscription });
-    keys.filter_map(|key| desk.book.get(of)?.deliveries.get(key)).any(|pending| !pending.expires())
+    keys.filter_map(|key| state.book.get(of)?.deliveries.get(key)).any(|pending| !pending.expires())
 }

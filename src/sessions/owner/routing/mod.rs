@@ -47,18 +47,18 @@ pub struct NotStored;
 ///
 /// # Errors
 /// The event must be stored and cannot be. No session has received it.
-pub fn deliver(desk: &mut OwnerState, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
-    let mut matched = desk.subscribers.matching(&desk.book, event, origin);
-    let own = origin.session.filter(|_| origin.is_logged).and_then(|own| desk.book.get(own));
+pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
+    let mut matched = state.subscribers.matching(&state.book, event, origin);
+    let own = origin.session.filter(|_| origin.is_logged).and_then(|own| state.book.get(own));
     let is_tracked = matched.iter().any(|matched| matched.mode.is_tracked());
     let is_stored = is_tracked || own.is_some_and(|own| own.replayable_since.is_some());
-    if is_stored && !desk.ledger.can_accept_edits() {
+    if is_stored && !state.ledger.can_accept_edits() {
         return Err(NotStored);
     }
-    if is_tracked && admission::retain_accepting_subscriptions(desk, at, event, origin.session, &mut matched) {
-        append_to_logs(desk, at, event, &Origin { is_logged: false, ..origin.clone() }, &matched);
+    if is_tracked && admission::retain_accepting_subscriptions(state, at, event, origin.session, &mut matched) {
+        append_to_logs(state, at, event, &Origin { is_logged: false, ..origin.clone() }, &matched);
     } else {
-        append_to_logs(desk, at, event, origin, &matched);
+        append_to_logs(state, at, event, origin, &matched);
     }
     Ok(())
 }
@@ -66,29 +66,30 @@ pub fn deliver(desk: &mut OwnerState, at: Moment, event: &SessionEvent, origin: 
 /// Delivers a dead letter again, even if its event has expired: to its own session, or with `is_afresh` to every
 /// matching tracked subscription of its tenant. Returns how many received it, or `None` if it cannot be stored.
 pub fn redrive(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
     letter: &DeadLetterRow,
     is_afresh: bool,
 ) -> Option<usize> {
-    if !desk.ledger.can_accept_edits() {
+    if !state.ledger.can_accept_edits() {
         return None;
     }
     let matched: Vec<MatchedSubscription> = if is_afresh {
         let origin = Origin { session: None, tenant: letter.tenant.as_deref().map(Arc::from), is_logged: true };
-        desk.subscribers
-            .matching(&desk.book, event, &origin)
+        state
+            .subscribers
+            .matching(&state.book, event, &origin)
             .into_iter()
             .filter(|matched| matched.mode.is_tracked())
             .collect()
     } else {
-        find_redrive_subscription(desk, letter, event).into_iter().collect()
+        find_redrive_subscription(state, letter, event).into_iter().collect()
     };
-    admission::record_redrive_fingerprints(desk, at, event, &matched);
+    admission::record_redrive_fingerprints(state, at, event, &matched);
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
-            append_and_send(desk, at, first.by.session, event, matched, None);
+            append_and_send(state, at, first.by.session, event, matched, None);
         }
     }
     Some(matched.len())
@@ -96,13 +97,13 @@ pub fn redrive(
 
 /// Finds a dead letter's subscription, or else a matching tracked one with the same tenant and session name.
 fn find_redrive_subscription(
-    desk: &OwnerState,
+    state: &OwnerState,
     letter: &DeadLetterRow,
     event: &SessionEvent,
 ) -> Option<MatchedSubscription> {
     let name = SessionName { name: letter.session.as_str().into(), tenant: letter.tenant.as_deref().map(Arc::from) };
-    let session = desk.book.find_exact(&name)?;
-    let subscriptions = desk.book.get(session)?.subscriptions.iter();
+    let session = state.book.find_exact(&name)?;
+    let subscriptions = state.book.get(session)?.subscriptions.iter();
     let alive = subscriptions.filter(|(_, known)| !known.is_over && known.mode.is_tracked());
     let matching =
         alive.filter(|(_, known)| *known.id == *letter.subscription_id || known.filter.matches(&subject(event)));
@@ -111,7 +112,7 @@ fn find_redrive_subscription(
 }
 
 fn append_to_logs(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
     origin: &Origin,
@@ -119,11 +120,11 @@ fn append_to_logs(
 ) {
     let own = origin.session.filter(|_| origin.is_logged);
     if let Some(own) = own.filter(|own| matched.iter().all(|matched| matched.by.session != *own)) {
-        append_and_send(desk, at, own, event, &[], expires_at(event, at));
+        append_and_send(state, at, own, event, &[], expires_at(event, at));
     }
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
-            append_and_send(desk, at, first.by.session, event, matched, expires_at(event, at));
+            append_and_send(state, at, first.by.session, event, matched, expires_at(event, at));
         }
     }
 }
@@ -131,20 +132,20 @@ fn append_to_logs(
 /// Appends an event to a session's log, tracks it for the matched subscriptions, and sends it to the live streams as
 /// soon as it may be.
 fn append_and_send(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     to: SessionRef,
     event: &SessionEvent,
     matched: &[MatchedSubscription],
     expires_at: Option<Deadline>,
 ) {
-    desk.spent += (1 + matched.len()) * cost(event);
+    state.spent += (1 + matched.len()) * cost(event);
     let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_expired && !matched.iter().any(|matched| matched.mode.is_tracked()) {
         return;
     }
     let mode = matched.iter().map(|matched| matched.mode).max().unwrap_or_default();
-    let Some(session) = desk.book.get(to) else { return };
+    let Some(session) = state.book.get(to) else { return };
     // No producer retries the relay's own notices, so they cannot arrive twice if their commit fails.
     let is_notice = || event.kind() == "event.dead_lettered" && event.source() == relay_events::SOURCE;
     let awaits_commit = mode.is_tracked() && !is_notice();
@@ -154,10 +155,10 @@ fn append_and_send(
     let is_queued =
         mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
     if !is_queued && !is_held && (mode.is_tracked() || !deliveries.is_empty()) {
-        desk.book.pause_if_behind(to, event.json().len());
+        state.book.pause_if_behind(to, event.json().len());
     }
-    let Some(sequence) = desk.book.append(to, event, mode, expires_at) else { return };
-    let Some(session) = desk.book.get_mut(to) else { return };
+    let Some(sequence) = state.book.append(to, event, mode, expires_at) else { return };
+    let Some(session) = state.book.get_mut(to) else { return };
     let has_live = session.viewers.has_live();
     if has_live {
         session.last_traffic = at.now;
@@ -166,42 +167,42 @@ fn append_and_send(
         session.deliveries.await_commit(sequence);
     }
     if mode.is_tracked() || session.replayable_since.is_some() {
-        desk.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
+        state.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
     }
     if let Some(row) = rows::reserve_sequences(session) {
-        desk.ledger.add_retried_edit(Edit::SaveSession(row));
+        state.ledger.add_retried_edit(Edit::SaveSession(row));
     }
-    trim_history(desk, at, to);
+    trim_history(state, at, to);
     let is_id_limit_reached = mode.is_tracked()
-        && desk.book.get(to).is_some_and(|session| session.deliveries.is_event_id_at_limit(event.id()));
+        && state.book.get(to).is_some_and(|session| session.deliveries.is_event_id_at_limit(event.id()));
     for matched in matched {
-        track_delivery(desk, at, matched, event, sequence, expires_at, is_id_limit_reached);
+        track_delivery(state, at, matched, event, sequence, expires_at, is_id_limit_reached);
     }
     // An expired event is logged only so that it can become a dead letter.
     if !is_expired && !is_queued {
         let subscriptions = matched.iter().filter(|one| one.mode.is_tracked()).map(|one| one.by.number).collect();
         let delivery = LoggedDelivery { sequence, mode, subscriptions, is_attempt_stored: has_live, attempt: None };
         if is_held {
-            desk.book.hold_event(to, event, delivery)
+            state.book.hold_event(to, event, delivery)
         } else {
-            live_streams::send(desk, at, to, event, &delivery)
+            live_streams::send(state, at, to, event, &delivery)
         }
     }
-    desk.book.refresh_session(to);
+    state.book.refresh_session(to);
 }
 
 /// Drops the part of a replayable log that has left the replay window, on disk and in memory.
-pub(crate) fn trim_history(desk: &mut OwnerState, at: Moment, of: SessionRef) {
-    let Some(session) = desk.book.get_mut(of).filter(|session| !session.has_ended()) else { return };
+pub(crate) fn trim_history(state: &mut OwnerState, at: Moment, of: SessionRef) {
+    let Some(session) = state.book.get_mut(of).filter(|session| !session.has_ended()) else { return };
     let Some(edits) = rows::trim(session, at.now) else { return };
-    edits.into_iter().for_each(|edit| desk.ledger.add_retried_edit(edit));
+    edits.into_iter().for_each(|edit| state.ledger.add_retried_edit(edit));
     let since = session.replayable_since.unwrap_or(0);
-    desk.book.trim_log(of, since);
+    state.book.trim_log(of, since);
 }
 
 /// Records that a subscription gets an event, and adds a pending delivery if it is tracked.
 fn track_delivery(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     to: &MatchedSubscription,
     event: &SessionEvent,
@@ -210,8 +211,8 @@ fn track_delivery(
     is_id_limit_reached: bool,
 ) {
     let SubscriptionRef { session: of, number } = to.by;
-    let is_full = to.mode.is_tracked() && (is_id_limit_reached || !admission::has_pending_capacity(desk, to.by, 1));
-    let Some(session) = desk.book.get_mut(of) else { return };
+    let is_full = to.mode.is_tracked() && (is_id_limit_reached || !admission::has_pending_capacity(state, to.by, 1));
+    let Some(session) = state.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&number) else { return };
     let previous = std::mem::replace(&mut subscription.last_sequence, sequence);
     if !to.mode.is_tracked() {
@@ -238,12 +239,12 @@ fn track_delivery(
         row.last_attempt_at_ms = Some(now_ms);
     }
     session.deliveries.track(key, pending);
-    desk.ledger.add_edit(Edit::Track(row), Some(LedgerEntry::Tracked(of, key)));
+    state.ledger.add_edit(Edit::Track(row), Some(LedgerEntry::Tracked(of, key)));
 }
 
 /// Stores a dead letter and emits `event.dead_lettered`. The caller has removed the pending delivery.
 pub fn dead_letter(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     of: SessionRef,
     key: PendingKey,
@@ -251,7 +252,7 @@ pub fn dead_letter(
     fault: &[u8],
     posted: &str,
 ) {
-    let Some(session) = desk.book.get(of) else { return };
+    let Some(session) = state.book.get(of) else { return };
     let subscription = session.subscriptions.get(&key.subscription);
     let (id, source) = subscription.map_or(("", ""), |subscription| (&*subscription.id, &*subscription.source));
     let notice = DeadLetterNotice {
@@ -264,7 +265,7 @@ pub fn dead_letter(
         original: posted,
     };
     let payload = notice.payload_with_sequence(Some(key.sequence).filter(|sequence| *sequence > 0));
-    if let Some(count) = desk.shared.dead_letter_log.record(at.now) {
+    if let Some(count) = state.shared.dead_letter_log.record(at.now) {
         let name = &session.name;
         let event = pending.event_id();
         let attempts = pending.attempts();
@@ -278,11 +279,11 @@ pub fn dead_letter(
     // Announcing the dead letter of an `event.dead_lettered` could loop forever.
     let kind = value_at(posted, 0).and_then(|event| event.member("type")?.string());
     if kind.as_deref() != Some("event.dead_lettered") {
-        let event = desk.announcer.event("event.dead_lettered", &session.name, None, &payload, at.time);
-        desk.announcer.enqueue(of, Arc::new(event), true);
+        let event = state.announcer.event("event.dead_lettered", &session.name, None, &payload, at.time);
+        state.announcer.enqueue(of, Arc::new(event), true);
     }
     let row = DeadLetterRow {
-        id: desk.announcer.id("dl", at.time),
+        id: state.announcer.id("dl", at.time),
         session: session.name.to_string(),
         tenant: session.tenant.as_deref().map(str::to_owned),
         incarnation: session.incarnation,
@@ -291,54 +292,54 @@ pub fn dead_letter(
         created_at_ms: unix_millis(at.time),
         payload: payload.into(),
     };
-    desk.metrics.session_dead_letters.increment();
+    state.metrics.session_dead_letters.increment();
     // Posting the event again is a way to retry it, so that must not count as a duplicate.
     let fingerprint = Fingerprint::from_event(posted).for_subscription(session.incarnation, key.subscription);
-    desk.ledger.remove_fingerprint(session.incarnation, fingerprint, at, &desk.shared);
+    state.ledger.remove_fingerprint(session.incarnation, fingerprint, at, &state.shared);
     if key.sequence == 0 {
         // The event was never pending, so its producer waits for this row.
-        return desk.ledger.add_edit(Edit::SaveDeadLetter(row), None);
+        return state.ledger.add_edit(Edit::SaveDeadLetter(row), None);
     }
-    desk.ledger.add_retried_edit(Edit::SaveDeadLetter(row));
-    rows::delete_pending_edits(session, key).for_each(|edit| desk.ledger.add_retried_edit(edit));
+    state.ledger.add_retried_edit(Edit::SaveDeadLetter(row));
+    rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_retried_edit(edit));
 }
 
 /// Queues an event from the relay for a session, as a reply to `cause` if one is given.
 pub fn queue_relay_event(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     to: SessionRef,
     kind: &str,
     cause: Option<&SessionEvent>,
     payload: &[u8],
 ) {
-    let Some(session) = desk.book.get(to) else { return };
-    let event = desk.announcer.event(kind, &session.name, cause, payload, at.time);
-    desk.announcer.enqueue(to, Arc::new(event), true);
+    let Some(session) = state.book.get(to) else { return };
+    let event = state.announcer.event(kind, &session.name, cause, payload, at.time);
+    state.announcer.enqueue(to, Arc::new(event), true);
 }
 
 /// Routes the relay's own queued events. Returns how many `StoredEvent` replies other cores will send.
-pub fn route_relay_events(desk: &mut OwnerState, at: Moment, sent: &mut Outbound) -> usize {
+pub fn route_relay_events(state: &mut OwnerState, at: Moment, sent: &mut Outbound) -> usize {
     let mut asked = 0;
-    while let Some(QueuedRelayEvent { session, event, is_logged }) = desk.announcer.dequeue() {
-        let Some(tenant) = desk.book.get(session).map(|session| session.tenant.clone()) else { continue };
+    while let Some(QueuedRelayEvent { session, event, is_logged }) = state.announcer.dequeue() {
+        let Some(tenant) = state.book.get(session).map(|session| session.tenant.clone()) else { continue };
         let origin = Origin { session: Some(session), tenant, is_logged };
-        let matched = desk.subscribers.matching(&desk.book, &event, &origin);
-        append_to_logs(desk, at, &event, &origin, &matched);
-        asked += route(desk, sent, PostRef { core: desk.core, post: None }, &origin.tenant, &[(0, event)]);
+        let matched = state.subscribers.matching(&state.book, &event, &origin);
+        append_to_logs(state, at, &event, &origin, &matched);
+        asked += route(state, sent, PostRef { core: state.core, post: None }, &origin.tenant, &[(0, event)]);
     }
     asked
 }
 
 /// Sends events to every other core that has subscriptions. Returns the number of those cores.
 pub fn route(
-    desk: &OwnerState,
+    state: &OwnerState,
     sent: &mut Outbound,
     post: PostRef,
     tenant: &Option<Arc<str>>,
     events: &[(u32, Arc<SessionEvent>)],
 ) -> usize {
-    let others = desk.shared.subscribing.get().iter().filter(|core| *core != desk.core && !events.is_empty());
+    let others = state.shared.subscribing.get().iter().filter(|core| *core != state.core && !events.is_empty());
     let mut asked = 0;
     for core in others {
         let events = events.iter().cloned().collect();

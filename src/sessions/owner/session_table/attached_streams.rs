@@ -83,7 +83,7 @@ impl AttachedStreams {
         }
         let worker = known.map_or_else(|| self.allocate_worker_id(), |(worker, _)| worker);
         self.names.extend(name.clone().map(|name| (name, (worker, Some(stream)))));
-        let viewer = AttachedStream {
+        let attached = AttachedStream {
             is_live: false,
             is_draining: false,
             is_dismissed: false,
@@ -91,7 +91,7 @@ impl AttachedStreams {
             worker,
             skips_settled_below: 0,
         };
-        self.streams.insert(stream, viewer);
+        self.streams.insert(stream, attached);
         (worker, known.and_then(|(_, replaced)| replaced))
     }
 
@@ -108,7 +108,8 @@ impl AttachedStreams {
 
     /// Removes a stream, but keeps its worker's id for the next stream of the same name.
     pub(crate) fn detach_keeping_worker_id(&mut self, stream: StreamAddress) {
-        let named = self.streams.get(&stream).and_then(|viewer| Some((viewer.name.clone()?, (viewer.worker, None))));
+        let named =
+            self.streams.get(&stream).and_then(|attached| Some((attached.name.clone()?, (attached.worker, None))));
         self.detach(stream.0, stream.1);
         self.names.extend(named);
     }
@@ -125,13 +126,16 @@ impl AttachedStreams {
 
     /// Returns a worker's stream, and whether the worker has a name.
     pub(crate) fn worker_stream(&self, worker: WorkerId) -> Option<(StreamAddress, bool)> {
-        let found = self.streams.iter().find(|(_, viewer)| viewer.worker == worker);
-        found.map(|(stream, viewer)| (*stream, viewer.name.is_some()))
+        let found = self.streams.iter().find(|(_, attached)| attached.worker == worker);
+        found.map(|(stream, attached)| (*stream, attached.name.is_some()))
     }
 
     /// Iterates over the workers that take tasks, or will once their streams have caught up.
     pub(crate) fn assignable_workers(&self) -> impl Iterator<Item = WorkerId> + Clone {
-        self.streams.values().filter(|viewer| !viewer.is_draining && !viewer.is_dismissed).map(|viewer| viewer.worker)
+        self.streams
+            .values()
+            .filter(|attached| !attached.is_draining && !attached.is_dismissed)
+            .map(|attached| attached.worker)
     }
 
     pub(crate) fn stream_by_name_mut(&mut self, name: &str) -> Option<&mut AttachedStream> {
@@ -148,7 +152,7 @@ impl AttachedStreams {
 
     /// Returns all streams, sorted by worker id.
     pub(crate) fn sorted_by_worker(&self) -> Vec<(StreamAddress, WorkerId)> {
-        let mut all: Vec<_> = self.streams.iter().map(|(stream, viewer)| (*stream, viewer.worker)).collect();
+        let mut all: Vec<_> = self.streams.iter().map(|(stream, attached)| (*stream, attached.worker)).collect();
         all.sort_unstable_by_key(|(_, worker)| *worker);
         all
     }
@@ -182,7 +186,7 @@ impl AttachedStreams {
     /// Marks all streams as reading pages. Returns the cores that had live ones.
     pub(crate) fn pause(&mut self) -> CoreMask {
         let cores = self.live_cores();
-        self.streams.values_mut().for_each(|viewer| viewer.is_live = false);
+        self.streams.values_mut().for_each(|attached| attached.is_live = false);
         self.live.clear();
         self.unconfirmed = 0;
         self.probe = None;
@@ -305,22 +309,22 @@ mod tests {
         let conn = |slot| ConnId { slot, generation: 0 };
         let one = CoreId(1);
         let two = CoreId(2);
-        let mut viewers = AttachedStreams::default();
-        viewers.attach(one, conn(1));
-        assert!(!viewers.write(|text| text.push(b'a')), "no viewer is live");
-        viewers.go_live(one, conn(1));
-        viewers.go_live(one, conn(1));
-        viewers.attach(two, conn(1));
-        viewers.attach(one, conn(2));
-        viewers.go_live(one, conn(2));
-        assert!(viewers.write(|text| text.push(b'b')) && !viewers.write(|text| text.push(b'c')));
-        let fresh = viewers.take_live_text().unwrap();
+        let mut streams = AttachedStreams::default();
+        streams.attach(one, conn(1));
+        assert!(!streams.write(|text| text.push(b'a')), "no stream is live");
+        streams.go_live(one, conn(1));
+        streams.go_live(one, conn(1));
+        streams.attach(two, conn(1));
+        streams.attach(one, conn(2));
+        streams.go_live(one, conn(2));
+        assert!(streams.write(|text| text.push(b'b')) && !streams.write(|text| text.push(b'c')));
+        let fresh = streams.take_live_text().unwrap();
         assert_eq!((fresh.text, fresh.cores, fresh.is_paced), (b"bc".to_vec(), CoreMask::single(one), false));
-        assert!(viewers.take_live_text().is_none());
-        assert_eq!(viewers.cores().iter().collect::<Vec<_>>(), [one, two]);
-        assert!(viewers.detach(one, conn(1)) && viewers.has_live() && !viewers.detach(one, conn(1)));
-        viewers.write(|text| text.push(b'd'));
-        assert!(viewers.detach(one, conn(2)) && !viewers.has_live() && viewers.take_live_text().is_none());
-        assert!(viewers.detach(two, conn(1)) && viewers.is_empty());
+        assert!(streams.take_live_text().is_none());
+        assert_eq!(streams.cores().iter().collect::<Vec<_>>(), [one, two]);
+        assert!(streams.detach(one, conn(1)) && streams.has_live() && !streams.detach(one, conn(1)));
+        streams.write(|text| text.push(b'd'));
+        assert!(streams.detach(one, conn(2)) && !streams.has_live() && streams.take_live_text().is_none());
+        assert!(streams.detach(two, conn(1)) && streams.is_empty());
     }
 }

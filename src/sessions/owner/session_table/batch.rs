@@ -30,7 +30,7 @@ pub(crate) struct PreparedEvent {
 
 impl PreparedEvent {
     /// Prepares an event that does not expire.
-    pub(crate) fn new(book: &SessionTable, event: Arc<SessionEvent>) -> Self {
+    pub(crate) fn new(table: &SessionTable, event: Arc<SessionEvent>) -> Self {
         let mode = DeliveryMode::BestEffort;
         // Two messages that differ only in their sequence show where it goes.
         let [mut head, other] = [0, 1].map(|sequence| {
@@ -41,7 +41,7 @@ impl PreparedEvent {
         let split = head.iter().zip(&other).rposition(|(one, other)| one != other).unwrap_or(0);
         let tail = head.split_off(split + 1 + BEFORE_CURSOR.len());
         head.truncate(split);
-        let note = LogEntryMetadata { id: book.hasher.hash_one(event.id()) as u32, mode, expires_at: None };
+        let note = LogEntryMetadata { id: table.hasher.hash_one(event.id()) as u32, mode, expires_at: None };
         Self { event, note, head, tail }
     }
 }

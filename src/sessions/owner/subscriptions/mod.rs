@@ -39,18 +39,18 @@ const IN_FLIGHT_RANGE: RangeInclusive<usize> = 1..=1_000_000;
 const ACK_TIMEOUT_RANGE: RangeInclusive<usize> = 10..=86_400_000;
 
 /// Handles `subscription.requested`. The confirmation follows the commit. Returns the requested replay, if any.
-pub fn subscribe(desk: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc<SessionEvent>) -> Option<LogReplay> {
+pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc<SessionEvent>) -> Option<LogReplay> {
     let bytes = SessionSubscription::bytes_for_request(event.payload().text, event.source());
-    let is_admitted = desk.ledger.can_accept_edits() && desk.book.evict_until_free(bytes);
-    let session = desk.book.get_mut(of)?;
-    let wanted = match parse_request(session, event, desk.shared.limits.session_subscriptions_max) {
+    let is_admitted = state.ledger.can_accept_edits() && state.book.evict_until_free(bytes);
+    let session = state.book.get_mut(of)?;
+    let wanted = match parse_request(session, event, state.shared.limits.session_subscriptions_max) {
         Ok(wanted) if is_admitted || wanted.is_unchanged => wanted,
         Ok(_) => {
-            emit_subscription_rejected(desk, at, of, event, &not_stored_error());
+            emit_subscription_rejected(state, at, of, event, &not_stored_error());
             return None;
         }
         Err(fault) => {
-            emit_subscription_rejected(desk, at, of, event, &fault);
+            emit_subscription_rejected(state, at, of, event, &fault);
             return None;
         }
     };
@@ -58,18 +58,18 @@ pub fn subscribe(desk: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc<
         let end = session.log.next();
         if !wanted.is_unchanged {
             let subscription = SubscriptionRef { session: of, number };
-            desk.subscribers.replace_filter(
+            state.subscribers.replace_filter(
                 subscription,
                 &mut session.subscriptions.get_mut(&number)?.filter,
                 wanted.filter,
             );
-            updates::update_options(desk, at, subscription, event);
+            updates::update_options(state, at, subscription, event);
         }
-        desk.ledger.add_waiting_entry(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
+        state.ledger.add_waiting_entry(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
         return wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, end));
     }
     let subscription = SessionSubscription {
-        id: desk.announcer.id("sub", at.time).into(),
+        id: state.announcer.id("sub", at.time).into(),
         source: event.source().into(),
         filter: wanted.filter,
         posted: event.payload().text.into(),
@@ -88,63 +88,69 @@ pub fn subscribe(desk: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc<
     if subscription.mode == DeliveryMode::Replayable {
         session.replayable_since.get_or_insert(next);
     }
-    desk.ledger.add_edit(Edit::SaveSession(rows::session(session)), None);
+    state.ledger.add_edit(Edit::SaveSession(rows::session(session)), None);
     let row = rows::subscription(session.incarnation, number, &subscription);
     session.subscription_bytes += subscription.bytes();
     session.subscriptions.insert(number, subscription);
-    desk.ledger.add_edit(Edit::SaveSubscription(row), Some(LedgerEntry::Subscribed(of, number, Arc::clone(event))));
-    desk.subscribers.insert(&desk.book, SubscriptionRef { session: of, number });
+    state.ledger.add_edit(Edit::SaveSubscription(row), Some(LedgerEntry::Subscribed(of, number, Arc::clone(event))));
+    state.subscribers.insert(&state.book, SubscriptionRef { session: of, number });
     wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, next))
 }
 
 /// Emits `subscription.created` for a stored subscription.
-pub fn emit_subscription_created(desk: &mut OwnerState, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
-    let Some(session) = desk.book.get(of) else { return };
+pub fn emit_subscription_created(
+    state: &mut OwnerState,
+    at: Moment,
+    of: SessionRef,
+    number: u32,
+    cause: &SessionEvent,
+) {
+    let Some(session) = state.book.get(of) else { return };
     let Some(created) = session.subscriptions.get(&number) else { return };
     // A later request may have changed the options meanwhile.
     let superseded = updates::find_superseded(session, number, cause.payload().text);
     let id = superseded.map_or(&created.id, |index| &session.superseded[index].id);
     let created_at = format_rfc3339(created.created_at_ms);
     let payload = relay_events::subscription_created_payload(id, cause.payload().text.as_bytes(), &created_at);
-    routing::queue_relay_event(desk, at, of, "subscription.created", Some(cause), &payload);
+    routing::queue_relay_event(state, at, of, "subscription.created", Some(cause), &payload);
 }
 
 /// Answers a repeated request, now that the first one's commit has finished.
-pub fn confirm_repeated_request(desk: &mut OwnerState, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
-    if desk.book.get(of).is_some_and(|session| session.subscriptions.contains_key(&number)) {
-        emit_subscription_created(desk, at, of, number, cause);
+pub fn confirm_repeated_request(state: &mut OwnerState, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
+    if state.book.get(of).is_some_and(|session| session.subscriptions.contains_key(&number)) {
+        emit_subscription_created(state, at, of, number, cause);
     } else {
-        emit_subscription_rejected(desk, at, of, cause, &not_stored_error());
+        emit_subscription_rejected(state, at, of, cause, &not_stored_error());
     }
 }
 
 /// Removes a subscription whose commit failed, and emits `subscription.rejected`.
-pub fn roll_back_subscription(desk: &mut OwnerState, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
-    desk.subscribers.remove(&desk.book, SubscriptionRef { session: of, number });
-    updates::drop_superseded(desk, SubscriptionRef { session: of, number });
-    if let Some(session) = desk.book.get_mut(of) {
+pub fn roll_back_subscription(state: &mut OwnerState, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
+    state.subscribers.remove(&state.book, SubscriptionRef { session: of, number });
+    updates::drop_superseded(state, SubscriptionRef { session: of, number });
+    if let Some(session) = state.book.get_mut(of) {
         let revoked = session.subscriptions.remove(&number);
         session.subscription_bytes -= revoked.map_or(0, |revoked| revoked.bytes());
         // Deliveries that arrived meanwhile may belong to a later, successful commit.
         for (key, _) in session.deliveries.end_subscription(number, usize::MAX) {
-            rows::delete_pending_edits(session, key).for_each(|edit| desk.ledger.add_retried_edit(edit));
+            rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_retried_edit(edit));
         }
         session.deliveries.remove_queue(number);
         // A request that changed its options meanwhile may have stored the subscription in another commit.
-        desk.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: number });
+        state.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: number });
     }
-    emit_subscription_rejected(desk, at, of, cause, &not_stored_error());
+    emit_subscription_rejected(state, at, of, cause, &not_stored_error());
 }
 
 fn emit_subscription_rejected(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     of: SessionRef,
     cause: &SessionEvent,
     fault: &SessionProtocolError,
 ) {
     let payload = relay_events::subscription_rejected_payload(cause.payload().text.as_bytes(), fault);
-    routing::queue_relay_event(desk, at, of, "subscription.rejected", Some(cause), &payload);
+    routing::queue_relay_event(state, at, of, "subscription.rejected", Some(cause), &payload);
 }
 
 /// Returns the number of the subscription with this id, unless it has ended.

@@ -26,41 +26,41 @@ pub(crate) const SUPERSEDED: &str = "superseded";
 const SUPERSEDED_MAX: usize = 8;
 
 /// Gives a subscription the options of `request`, which differ from its current ones.
-pub(super) fn update_options(desk: &mut OwnerState, at: Moment, of: SubscriptionRef, request: &SessionEvent) {
-    desk.subscribers.update_id_index(&desk.book, of, false);
+pub(super) fn update_options(state: &mut OwnerState, at: Moment, of: SubscriptionRef, request: &SessionEvent) {
+    state.subscribers.update_id_index(&state.book, of, false);
     let posted = request.payload().text;
-    let Some(session) = desk.book.get(of.session) else { return };
+    let Some(session) = state.book.get(of.session) else { return };
     let Some(known) = session.subscriptions.get(&of.number) else { return };
     let id = if queue_name(posted).is_some() || (has_single_id_option(posted) && has_single_id_option(&known.posted)) {
         known.id.clone()
     } else {
         let earlier =
-            find_superseded(session, of.number, posted).and_then(|index| remove_superseded(desk, of.session, index));
-        earlier.map_or_else(|| desk.announcer.id("sub", at.time).into(), |earlier| earlier.id)
+            find_superseded(session, of.number, posted).and_then(|index| remove_superseded(state, of.session, index));
+        earlier.map_or_else(|| state.announcer.id("sub", at.time).into(), |earlier| earlier.id)
     };
     let source = request.source().into();
     let row = 0;
     let replaced = replace_current_request(
-        desk,
+        state,
         at,
         of,
         SupersededRequest { subscription: of.number, row, id, source, posted: posted.into() },
     );
     match replaced {
-        Some(replaced) if !has_single_id_option(posted) => store_superseded(desk, at, of, replaced),
-        _ => drop_superseded(desk, of),
+        Some(replaced) if !has_single_id_option(posted) => store_superseded(state, at, of, replaced),
+        _ => drop_superseded(state, of),
     }
-    desk.subscribers.update_id_index(&desk.book, of, true);
+    state.subscribers.update_id_index(&state.book, of, true);
 }
 
 /// Cancels the request with this id. Returns its subscription's number if that must end, because it has no other
 /// request. Otherwise the newest remaining request sets the options.
-pub(crate) fn cancel_request(desk: &mut OwnerState, at: Moment, session: SessionRef, id: &str) -> Option<u32> {
-    let open = desk.book.get(session)?;
+pub(crate) fn cancel_request(state: &mut OwnerState, at: Moment, session: SessionRef, id: &str) -> Option<u32> {
+    let open = state.book.get(session)?;
     let Some(number) = find_by_id(open, id) else {
         let number = open.superseded.iter().find(|request| *request.id == *id)?.subscription;
         if !open.subscriptions.get(&number)?.is_over {
-            withdraw_superseded(desk, SubscriptionRef { session, number }, id);
+            withdraw_superseded(state, SubscriptionRef { session, number }, id);
         }
         return None;
     };
@@ -68,37 +68,37 @@ pub(crate) fn cancel_request(desk: &mut OwnerState, at: Moment, session: Session
         return Some(number);
     };
     let of = SubscriptionRef { session, number };
-    desk.subscribers.update_id_index(&desk.book, of, false);
-    let newest = remove_superseded(desk, session, index)?;
-    replace_current_request(desk, at, of, newest);
-    desk.subscribers.update_id_index(&desk.book, of, true);
+    state.subscribers.update_id_index(&state.book, of, false);
+    let newest = remove_superseded(state, session, index)?;
+    replace_current_request(state, at, of, newest);
+    state.subscribers.update_id_index(&state.book, of, true);
     None
 }
 
 /// Removes the superseded request with this id from a subscription that has not ended. Returns whether there was one.
-pub(crate) fn withdraw_superseded(desk: &mut OwnerState, of: SubscriptionRef, id: &str) -> bool {
-    let session = desk.book.get(of.session);
+pub(crate) fn withdraw_superseded(state: &mut OwnerState, of: SubscriptionRef, id: &str) -> bool {
+    let session = state.book.get(of.session);
     let Some(index) = session.and_then(|session| session.superseded.iter().position(|one| *one.id == *id)) else {
         return false;
     };
-    desk.subscribers.update_id_index(&desk.book, of, false);
-    remove_superseded(desk, of.session, index);
-    desk.subscribers.update_id_index(&desk.book, of, true);
+    state.subscribers.update_id_index(&state.book, of, false);
+    remove_superseded(state, of.session, index);
+    state.subscribers.update_id_index(&state.book, of, true);
     true
 }
 
 /// Removes all superseded requests of a subscription whose ids are not in the index.
-pub(crate) fn drop_superseded(desk: &mut OwnerState, of: SubscriptionRef) {
-    while let Some(session) = desk.book.get(of.session)
+pub(crate) fn drop_superseded(state: &mut OwnerState, of: SubscriptionRef) {
+    while let Some(session) = state.book.get(of.session)
         && let Some(index) = session.superseded.iter().position(|request| request.subscription == of.number)
     {
-        remove_superseded(desk, of.session, index);
+        remove_superseded(state, of.session, index);
     }
 }
 
 /// Restores a superseded request after a restart. Its subscription must have been restored.
-pub(crate) fn restore_superseded(desk: &mut OwnerState, of: SessionRef, row: SubscriptionRow) {
-    let Some(session) = desk.book.get_mut(of) else { return };
+pub(crate) fn restore_superseded(state: &mut OwnerState, of: SessionRef, row: SubscriptionRow) {
+    let Some(session) = state.book.get_mut(of) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let number = u32::try_from(row.last_sequence).ok().filter(|number| session.subscriptions.contains_key(number));
     let Some(number) = number else { return };
@@ -106,7 +106,7 @@ pub(crate) fn restore_superseded(desk: &mut OwnerState, of: SessionRef, row: Sub
     let source = row.source.into();
     let posted = row.filter.into();
     push_superseded(session, SupersededRequest { subscription: number, row: row.number, id, source, posted });
-    desk.subscribers.update_id_index(&desk.book, SubscriptionRef { session: of, number }, true);
+    state.subscribers.update_id_index(&state.book, SubscriptionRef { session: of, number }, true);
 }
 
 /// Returns the index of the superseded request that has the same options as the payload `posted`.
@@ -125,12 +125,12 @@ fn has_single_id_option(posted: &str) -> bool {
 
 /// Makes `request` the current one of its subscription. Returns the request that it replaces.
 fn replace_current_request(
-    desk: &mut OwnerState,
+    state: &mut OwnerState,
     at: Moment,
     of: SubscriptionRef,
     mut request: SupersededRequest,
 ) -> Option<SupersededRequest> {
-    let session = desk.book.get_mut(of.session)?;
+    let session = state.book.get_mut(of.session)?;
     let known = session.subscriptions.get_mut(&of.number)?;
     session.subscription_bytes -= known.bytes();
     std::mem::swap(&mut known.id, &mut request.id);
@@ -138,17 +138,17 @@ fn replace_current_request(
     std::mem::swap(&mut known.posted, &mut request.posted);
     session.subscription_bytes += known.bytes();
     session.deliveries.set_subscription_options(of.number, stored_options(&known.posted, known.mode), at.now);
-    desk.spent += session.deliveries.count(of.number);
-    desk.ledger.add_retried_edit(Edit::SaveSubscription(rows::subscription(session.incarnation, of.number, known)));
+    state.spent += session.deliveries.count(of.number);
+    state.ledger.add_retried_edit(Edit::SaveSubscription(rows::subscription(session.incarnation, of.number, known)));
     Some(request)
 }
 
 /// Keeps and stores a request that has been replaced.
-fn store_superseded(desk: &mut OwnerState, at: Moment, of: SubscriptionRef, mut request: SupersededRequest) {
-    let Some(session) = desk.book.get_mut(of.session) else { return };
+fn store_superseded(state: &mut OwnerState, at: Moment, of: SubscriptionRef, mut request: SupersededRequest) {
+    let Some(session) = state.book.get_mut(of.session) else { return };
     request.row = session.next_subscription;
     session.next_subscription += 1;
-    desk.ledger.add_retried_edit(Edit::SaveSubscription(SubscriptionRow {
+    state.ledger.add_retried_edit(Edit::SaveSubscription(SubscriptionRow {
         session: session.incarnation,
         number: request.row,
         id: request.id.to_string(),
@@ -163,7 +163,7 @@ fn store_superseded(desk: &mut OwnerState, at: Moment, of: SubscriptionRef, mut 
     if session.superseded.iter().filter(|request| is_own(request)).count() > SUPERSEDED_MAX
         && let Some(oldest) = session.superseded.iter().position(is_own)
     {
-        remove_superseded(desk, of.session, oldest);
+        remove_superseded(state, of.session, oldest);
     }
 }
 
@@ -173,10 +173,10 @@ fn push_superseded(session: &mut OpenSession, request: SupersededRequest) {
 }
 
 /// Removes a superseded request from memory and from the database.
-fn remove_superseded(desk: &mut OwnerState, of: SessionRef, index: usize) -> Option<SupersededRequest> {
-    let session = desk.book.get_mut(of)?;
+fn remove_superseded(state: &mut OwnerState, of: SessionRef, index: usize) -> Option<SupersededRequest> {
+    let session = state.book.get_mut(of)?;
     let request = session.superseded.remove(index);
     session.subscription_bytes -= SessionSubscription::bytes_for_request(&request.posted, &request.source);
-    desk.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: request.row });
+    state.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: request.row });
     Some(request)
 }

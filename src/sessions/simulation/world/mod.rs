@@ -47,7 +47,7 @@ pub(super) struct ReceivedLogEntry {
     /// Its `session_id`, which only the relay's own events have.
     pub(super) of: Option<String>,
     /// When a stream first received it.
-    pub(super) heard: u64,
+    pub(super) received_at: u64,
 }
 
 pub(super) struct World {

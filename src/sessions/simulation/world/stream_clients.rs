@@ -76,7 +76,7 @@ impl World {
         self.handle_stream_message(session, &message);
         let Some(place) = message.place else { return };
         let of = text_after_first(&message.data, "\"session_id\":\"").map(str::to_owned);
-        let logged = ReceivedLogEntry { id: message.id, kind: message.kind, of, heard: self.clock };
+        let logged = ReceivedLogEntry { id: message.id, kind: message.kind, of, received_at: self.clock };
         let known = self.logs[session].entry(place).or_insert_with(|| logged.clone());
         assert_eq!((&known.id, &known.kind), (&logged.id, &logged.kind), "a sequence was used for two events");
     }

@@ -84,7 +84,7 @@ use on_every_database;
 
 struct RunningAccounts {
     handle: AccountsHandle,
-    told: Receiver<AccountsMessage>,
+    messages: Receiver<AccountsMessage>,
     thread: JoinHandle<()>,
 }
 
@@ -92,11 +92,11 @@ const CORE: CoreId = CoreId(3);
 
 impl RunningAccounts {
     fn start(accounts: OpenAccounts) -> Self {
-        let (sender, told) = unbounded();
+        let (sender, messages) = unbounded();
         let handle = accounts.handle();
-        let tell = move |one| sender.send(one).unwrap();
-        let thread = accounts.start("127.0.0.1:8787", Arc::default(), tell).unwrap();
-        Self { handle, told, thread }
+        let on_message = move |one| sender.send(one).unwrap();
+        let thread = accounts.start("127.0.0.1:8787", Arc::default(), on_message).unwrap();
+        Self { handle, messages, thread }
     }
 
     fn from_config(config: &AccountsConfig) -> Self {
@@ -110,7 +110,7 @@ impl RunningAccounts {
     }
 
     fn receive_result(&self) -> AccountQueryResult {
-        match self.told.recv().unwrap() {
+        match self.messages.recv().unwrap() {
             AccountsMessage::Answer(CORE, 7, answer) => answer,
             other => panic!("{other:?}"),
         }

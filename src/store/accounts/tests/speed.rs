@@ -47,7 +47,7 @@ fn measure_registration_rate(site: &TestDatabase) {
     let mut next = 400;
     let mut noted = 0;
     while noted < DEVICES {
-        let AccountsMessage::Answer(_, number, answer) = running.told.recv().unwrap() else { continue };
+        let AccountsMessage::Answer(_, number, answer) = running.messages.recv().unwrap() else { continue };
         let (user, credential, _) = of(number);
         let device = device_id(number.into());
         match answer {

@@ -41,13 +41,13 @@ fn external_revocations_are_reported_twice(db: &TestDatabase) {
     let running = RunningAccounts::from_config(&db.config_with_limits(limits));
     let first = revoke(&mut accounts);
     let second = revoke(&mut accounts);
-    let told: Vec<AccountsMessage> = running.told.iter().take(4).collect();
+    let messages: Vec<AccountsMessage> = running.messages.iter().take(4).collect();
     assert!(
-        !told.contains(&AccountsMessage::Revoked(ada, before)),
+        !messages.contains(&AccountsMessage::Revoked(ada, before)),
         "a revocation from before the start must not be reported"
     );
     for credential in [first, second] {
-        let times = told.iter().filter(|one| **one == AccountsMessage::Revoked(ada, credential)).count();
+        let times = messages.iter().filter(|one| **one == AccountsMessage::Revoked(ada, credential)).count();
         assert_eq!(times, 2);
     }
     running.stop();
@@ -59,7 +59,7 @@ fn a_revocation_is_reported_before_its_result(db: &TestDatabase) {
     let (credential, secret) = accounts.issue(ada, None).unwrap();
     let running = RunningAccounts::from_config(&db.config);
     assert!(running.handle.submit_query(CORE, 7, AccountQuery::Revoke(credential)));
-    assert_eq!(running.told.recv().unwrap(), AccountsMessage::Revoked(ada, credential));
+    assert_eq!(running.messages.recv().unwrap(), AccountsMessage::Revoked(ada, credential));
     assert_eq!(running.receive_result(), AccountQueryResult::Found(true));
     assert_eq!(running.run_query(authentication_query(&secret)), AccountQueryResult::Bearer(None));
     running.stop();
@@ -184,6 +184,6 @@ fn the_credential_recheck_continues_across_several_queries() {
     issued.sort();
     let last = issued.pop().unwrap();
     db.run(&format!("DELETE FROM credential WHERE id = '{last}'"));
-    assert_eq!(running.told.recv_timeout(Duration::from_secs(20)), Ok(AccountsMessage::Revoked(ada, last)));
+    assert_eq!(running.messages.recv_timeout(Duration::from_secs(20)), Ok(AccountsMessage::Revoked(ada, last)));
     running.stop();
 }

@@ -38,7 +38,7 @@ pub(super) struct AccountsWorker<T> {
     pending: PendingTasks,
     limits: AccountsLimits,
     metrics: Arc<CoreMetrics>,
-    tell: T,
+    on_message: T,
     lookups: FairQueue<QueuedTask>,
     changes: FairQueue<QueuedTask>,
     /// The maximum size of the next batch. After a slow or failed transaction, it is half of that transaction's size.
@@ -60,7 +60,7 @@ enum TaskResult {
 }
 
 impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
-    pub(super) fn new(accounts: OpenAccounts, metrics: Arc<CoreMetrics>, tell: T) -> Self {
+    pub(super) fn new(accounts: OpenAccounts, metrics: Arc<CoreMetrics>, on_message: T) -> Self {
         let OpenAccounts { database, directory, queue, handle, limits, revocations } = accounts;
         Self {
             database,
@@ -70,7 +70,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             pending: handle.pending_tasks(),
             limits,
             metrics,
-            tell,
+            on_message,
             lookups: FairQueue::default(),
             changes: FairQueue::default(),
             changes_max: CHANGES_MAX,
@@ -227,7 +227,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
                 {
                     self.recheck.watch(device.user, credential);
                 }
-                (self.tell)(AccountsMessage::Answer(core, token, answer));
+                (self.on_message)(AccountsMessage::Answer(core, token, answer));
             }
             (AccountTask::Manage(_, reply), TaskResult::Managed(result)) => reply(result),
             _ => debug_assert!(false, "the result does not match its task"),
@@ -282,7 +282,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     fn report_revoked(&mut self, revoked: impl IntoIterator<Item = (UserId, CredentialId)>) {
         for (user, credential) in revoked {
             self.recheck.unwatch(user, credential);
-            (self.tell)(AccountsMessage::Revoked(user, credential));
+            (self.on_message)(AccountsMessage::Revoked(user, credential));
         }
     }
 }

@@ -23,7 +23,7 @@ type MessageSink = Box<dyn FnMut(AccountsMessage)>;
 pub(crate) struct SimulatedAccounts {
     worker: AccountsWorker<MessageSink>,
     handle: AccountsHandle,
-    told: Receiver<AccountsMessage>,
+    messages: Receiver<AccountsMessage>,
     fault: Arc<Mutex<Option<AccountQueryError>>>,
 }
 
@@ -36,9 +36,9 @@ impl SimulatedAccounts {
         let database = AccountsDatabase::new(Box::new(sql), VersionPolicy::default(), limits);
         let accounts = OpenAccounts::initialize(database, None, limits).unwrap();
         let handle = accounts.handle();
-        let (sink, told) = unbounded();
-        let tell = Box::new(move |one| sink.send(one).unwrap()) as MessageSink;
-        Self { worker: AccountsWorker::new(accounts, Arc::default(), tell), handle, told, fault }
+        let (sink, messages) = unbounded();
+        let on_message = Box::new(move |one| sink.send(one).unwrap()) as MessageSink;
+        Self { worker: AccountsWorker::new(accounts, Arc::default(), on_message), handle, messages, fault }
     }
 
     pub(crate) fn handle(&self) -> AccountsHandle {
@@ -58,13 +58,13 @@ impl SimulatedAccounts {
         while !self.worker.changes.is_empty() {
             self.worker.run_changes();
         }
-        self.told.try_iter().collect()
+        self.messages.try_iter().collect()
     }
 
     /// Polls for revocations. Returns the resulting messages.
     pub(crate) fn poll_revocations(&mut self) -> Vec<AccountsMessage> {
         self.worker.poll();
-        self.told.try_iter().collect()
+        self.messages.try_iter().collect()
     }
 
     /// Makes all statements fail with `fault`, or succeed again.
@@ -108,8 +108,8 @@ impl FailingEngine {
     fn engine_or_injected_error(&mut self) -> SqlResult<&mut SqliteEngine> {
         match *self.fault.lock().unwrap() {
             None => Ok(&mut self.sql),
-            Some(AccountQueryError::Unreachable) => Err(SqlError::Unreachable("told to".to_owned())),
-            Some(AccountQueryError::Query) => Err(SqlError::Failed("told to".to_owned())),
+            Some(AccountQueryError::Unreachable) => Err(SqlError::Unreachable("injected failure".to_owned())),
+            Some(AccountQueryError::Query) => Err(SqlError::Failed("injected failure".to_owned())),
         }
     }
 }
@@ -154,7 +154,7 @@ mod tests {
         accounts.worker.queue.clone().try_iter().for_each(|queued| accounts.worker.enqueue(queued));
         for _ in 0..3 {
             accounts.worker.run_changes();
-            assert_eq!(accounts.told.try_iter().count(), 1);
+            assert_eq!(accounts.messages.try_iter().count(), 1);
         }
     }
 

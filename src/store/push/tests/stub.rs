@@ -71,7 +71,7 @@ fn serve(
     while let Some(request) = read_request(&mut reader) {
         let reply = replies.lock().unwrap().next().unwrap_or(Reply::Status(200));
         // The test may be over.
-        let _told = requests.send(request);
+        let _sent = requests.send(request);
         let socket = reader.get_mut();
         match reply {
             Reply::Status(status) => {

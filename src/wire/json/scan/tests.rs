@@ -140,18 +140,18 @@ fn closing_bracket_must_match_its_opening_bracket_at_every_depth() {
 #[test]
 fn reports_only_top_level_members() {
     let text = br#" { "a\n" : {"x":1} , "b":"\t", "b":"c","d":[{"e":2}] } "#;
-    let mut told = Vec::new();
-    let document = scan_members(text, |member| told.push(member)).unwrap();
+    let mut scanned = Vec::new();
+    let document = scan_members(text, |member| scanned.push(member)).unwrap();
     let walked: Vec<_> = document.root.members().collect();
-    assert_eq!(told.len(), walked.len());
-    for (told, walked) in told.iter().zip(&walked) {
-        assert_eq!(told.name_start as usize, walked.name_start);
-        assert_eq!((told.name_end - told.name_start) as usize, walked.name.len());
-        assert_eq!(told.value_start as usize..told.value_end as usize, walked.value.range());
-        assert_eq!(told.kind, walked.value.kind);
-        assert_eq!(told.name_escaped, walked.name.contains('\\'));
+    assert_eq!(scanned.len(), walked.len());
+    for (scanned, walked) in scanned.iter().zip(&walked) {
+        assert_eq!(scanned.name_start as usize, walked.name_start);
+        assert_eq!((scanned.name_end - scanned.name_start) as usize, walked.name.len());
+        assert_eq!(scanned.value_start as usize..scanned.value_end as usize, walked.value.range());
+        assert_eq!(scanned.kind, walked.value.kind);
+        assert_eq!(scanned.name_escaped, walked.name.contains('\\'));
         let string = walked.value.raw_string();
-        assert_eq!(told.value_escaped, string.is_some_and(|raw| raw.contains('\\')));
+        assert_eq!(scanned.value_escaped, string.is_some_and(|raw| raw.contains('\\')));
     }
     scan_members(b"[{\"a\":1}]", |_| panic!("an array has no members")).unwrap();
 }
