@@ -149,10 +149,8 @@ impl ListCollector {
 
     /// Restricts the list to the connection `id`, so that only its core is queried.
     fn restrict_to(mut self, id: &str) -> Result<Self, Response> {
-        let mut parts = id.split('-').map(|part| part.parse::<u32>().ok());
-        let (Some(Some(core)), Some(Some(slot)), Some(Some(generation)), None) =
-            (parts.next(), parts.next(), parts.next(), parts.next())
-        else {
+        let parts: Option<Vec<u32>> = id.split('-').map(|part| part.parse().ok()).collect();
+        let Some(&[core, slot, generation]) = parts.as_deref() else {
             return Err(not_found_response("connection"));
         };
         let core = u16::try_from(core).ok().filter(|core| *core < self.cores);

@@ -204,15 +204,15 @@ mod tests {
         let mut watchdog = Watchdog::new(2);
         vitals.enter_phase(LifePhase::Serving);
         // Core 0 has exited.
-        let mut look = |turns| watchdog.check_cores(&vitals, |core| (core == 1).then_some(turns));
+        let mut find_stuck = |turns| watchdog.check_cores(&vitals, |core| (core == 1).then_some(turns));
         for _ in 0..=STUCK_AFTER_CHECKS - 1 {
-            assert!(look(9).is_empty() && vitals.is_ready());
+            assert!(find_stuck(9).is_empty() && vitals.is_ready());
         }
-        assert_eq!(look(9), [1]);
-        assert!(look(9).is_empty(), "a stuck core should be reported only once");
+        assert_eq!(find_stuck(9), [1]);
+        assert!(find_stuck(9).is_empty(), "a stuck core should be reported only once");
         let hanging: Vec<usize> = vitals.stuck_cores().collect();
         assert_eq!((vitals.is_live(), vitals.is_ready(), hanging), (false, false, vec![1]));
-        assert!(look(10).is_empty() && vitals.is_ready(), "a core that makes progress again should be ready");
+        assert!(find_stuck(10).is_empty() && vitals.is_ready(), "a core that makes progress again should be ready");
     }
 
     #[test]

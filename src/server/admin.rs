@@ -109,7 +109,7 @@ pub(super) fn start(
         address: address.clone(),
         capture: admin.capture,
         engine: steering.shutdown.engine.clone(),
-        questions: steering.shutdown.inquiries.clone(),
+        questions: steering.shutdown.admin_queries.clone(),
         steering: Arc::new(steering),
         poster: bound.poster(),
     });

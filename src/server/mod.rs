@@ -129,7 +129,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
     let bound = bind(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let bound = bound.with_proxies(&config.clients.proxies).with_connection_reserve(config.publisher_reserve());
-    let (shutdown, inquiries) =
+    let (shutdown, admin_queries) =
         ShutdownControl::new(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stop_sender));
     let reloader =
         Arc::new(ConfigReloader::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls, manager));
@@ -168,7 +168,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
     let mut relays = relays.into_iter();
-    let mut inquiries = inquiries.into_iter();
+    let mut admin_queries = admin_queries.into_iter();
     let mut sessions = sessions.into_iter().flatten();
     let mut device_cores = device_cores.into_iter().flatten();
     let poster = bound.poster();
@@ -177,7 +177,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
         let sessions = sessions.next().unwrap_or(LeasedProtocol::Disabled);
         let devices = device_cores.next().unwrap_or(LeasedProtocol::Disabled);
         let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions, devices));
-        gateway.with_admin_queries(inquiries.next()).with_auth(&reloader.auth).with_openapi(DescribedListener::Main)
+        gateway.with_admin_queries(admin_queries.next()).with_auth(&reloader.auth).with_openapi(DescribedListener::Main)
     })?;
     let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &shutdown));
     let lease = lease.transpose().inspect_err(|_| engine.handle().stop())?;

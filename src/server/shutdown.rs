@@ -36,7 +36,7 @@ pub(super) struct ShutdownControl {
     pub(super) manager: ServiceManager,
     metrics: Metrics,
     /// One channel per core. Empty if neither the admin listener nor `AEP_DRAIN_SPREAD` is set.
-    pub(super) inquiries: Vec<Sender<AdminQuery>>,
+    pub(super) admin_queries: Vec<Sender<AdminQuery>>,
     /// The default duration of a gradual shutdown.
     spread: Duration,
     delay: Duration,
@@ -45,7 +45,7 @@ pub(super) struct ShutdownControl {
 }
 
 impl ShutdownControl {
-    /// Creates the control, and each core's receiver for inquiries from the admin listener and a gradual shutdown.
+    /// Creates the control, and each core's receiver for queries from the admin listener and a gradual shutdown.
     pub(super) fn new(
         engine: EngineHandle,
         config: &Config,
@@ -54,12 +54,12 @@ impl ShutdownControl {
         handover: Option<Sender<Duration>>,
     ) -> (Arc<Self>, Vec<Receiver<AdminQuery>>) {
         let spread = config.limits.drain_spread;
-        let needs_inquiries = config.admin.is_some() || !spread.is_zero();
-        let (inquiries, receivers) = (0..config.cores).filter(|_| needs_inquiries).map(|_| unbounded()).unzip();
+        let needs_queries = config.admin.is_some() || !spread.is_zero();
+        let (admin_queries, receivers) = (0..config.cores).filter(|_| needs_queries).map(|_| unbounded()).unzip();
         let metrics = metrics.clone();
         let vitals = Arc::default();
         let delay = config.core_settings.drain_delay;
-        (Arc::new(Self { engine, vitals, manager, metrics, inquiries, spread, delay, handover }), receivers)
+        (Arc::new(Self { engine, vitals, manager, metrics, admin_queries, spread, delay, handover }), receivers)
     }
 
     /// Starts the shutdown, spread over `spread` or else the configured time. A repeated call starts the drain at once.
@@ -119,13 +119,13 @@ impl ShutdownControl {
         let steps = spread.as_millis().div_ceil(STEP_INTERVAL.as_millis());
         for left in (1..=u64::try_from(steps).unwrap_or(u64::MAX)).rev() {
             let mut open_total = 0;
-            for (core, inquiries) in (0..).map(CoreId).zip(&self.inquiries) {
+            for (core, admin_queries) in (0..).map(CoreId).zip(&self.admin_queries) {
                 for kind in [ConnectionKind::EventStream, ConnectionKind::WebSocket] {
                     let open = self.metrics.core(usize::from(core.0)).connections.value(kind);
                     // Rounds randomly in proportion to the remainder, so that even a few connections are spread over
                     // all steps.
                     let quota = (open + RandomState::new().hash_one(left) % left) / left;
-                    self.close_connections(core, inquiries, kind, usize::try_from(quota).unwrap_or(usize::MAX));
+                    self.close_connections(core, admin_queries, kind, usize::try_from(quota).unwrap_or(usize::MAX));
                     open_total += open;
                 }
             }
@@ -137,7 +137,13 @@ impl ShutdownControl {
     }
 
     /// Makes a core close up to `left` connections of `kind`, starting at a random slot.
-    fn close_connections(&self, core: CoreId, inquiries: &Sender<AdminQuery>, kind: ConnectionKind, mut left: usize) {
+    fn close_connections(
+        &self,
+        core: CoreId,
+        admin_queries: &Sender<AdminQuery>,
+        kind: ConnectionKind,
+        mut left: usize,
+    ) {
         let which = ConnectionFilter { kind: Some(kind), ..ConnectionFilter::default() };
         let slots = self.metrics.core(usize::from(core.0)).accepted.value().max(1);
         let mut from = u32::try_from(RandomState::new().hash_one(core) % slots).unwrap_or(0);
@@ -147,7 +153,7 @@ impl ShutdownControl {
                 let (sender, answer) = mpsc::channel();
                 let about = QuerySubject::Connections { which: which.clone(), from, limit: left, end: true };
                 let reply = Box::new(move |answer| drop(sender.send(answer)));
-                let _gone = inquiries.send(AdminQuery { about, reply });
+                let _gone = admin_queries.send(AdminQuery { about, reply });
                 self.engine.wake_core(core);
                 let Ok(answer) = answer.recv_timeout(RESPONSE_TIMEOUT) else { return };
                 left = left.saturating_sub(answer.rows.len());

@@ -27,11 +27,11 @@ pub(super) fn start(
     let (running, stopped) = bounded(0);
     spawn("watchdog", move || {
         while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
-            let look = |core| {
+            let read_turns = |core| {
                 let is_alive = engine.wake_core(CoreId(u16::try_from(core).unwrap_or(u16::MAX)));
                 is_alive.then(|| metrics.core(core).turns.value())
             };
-            for core in watchdog.check_cores(&vitals, look) {
+            for core in watchdog.check_cores(&vitals, read_turns) {
                 tracing::error!(
                     core,
                     "an event-loop thread is stuck; restart the relay if the thread does not recover"

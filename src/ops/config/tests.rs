@@ -302,12 +302,12 @@ fn an_open_port_without_a_token_and_too_few_descriptors_are_warned_of() {
 
 #[test]
 fn without_a_token_the_notice_says_who_has_access() {
-    let told = |arguments: &[&str]| resolve_with(arguments, &[]).unwrap().notices().concat();
-    let open = told(&[]);
+    let notices = |arguments: &[&str]| resolve_with(arguments, &[]).unwrap().notices().concat();
+    let open = notices(&[]);
     assert!(open.contains("every program on this machine") && open.contains("any website open in a browser"), "{open}");
-    let listed = told(&["--origins=https://a.example"]);
+    let listed = notices(&["--origins=https://a.example"]);
     assert!(!listed.contains("any website") && listed.contains("DNS rebinding unless you set AEP_HOSTS"), "{listed}");
-    let guarded = told(&["--origins=https://a.example", "--hosts=localhost"]);
+    let guarded = notices(&["--origins=https://a.example", "--hosts=localhost"]);
     assert!(guarded.ends_with("can publish and read all events"), "{guarded}");
     let warned = resolve_with(&["--host=0.0.0.0"], &[]).unwrap();
     assert!(warned.notices().is_empty() && warned.warnings().concat().contains("any website open in a browser"));

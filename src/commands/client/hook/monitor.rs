@@ -53,12 +53,12 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         }
         let mut was_gone = false;
         let mut client = KnownClient::default();
-        let mut desk = None;
+        let mut presence_watch = None;
         loop {
             thread::sleep(interval);
             let mut session = files.lock(false)?;
             session.end_failed_runs(policy.event_filter());
-            report_presence(&mut session, &mut desk, command);
+            report_presence(&mut session, &mut presence_watch, command);
             // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
             let is_gone = is_session_abandoned(&session, &mut client);
             if is_gone && was_gone {
@@ -83,17 +83,17 @@ struct PresenceWatch {
 }
 
 /// Reports whether the user has reacted to the open questions.
-fn report_presence(session: &mut LockedSession<'_>, desk: &mut Option<PresenceWatch>, command: &HookCommand) {
+fn report_presence(session: &mut LockedSession<'_>, presence_watch: &mut Option<PresenceWatch>, command: &HookCommand) {
     let Some(processes) = session.processes().filter(|_| session.watches_presence()) else {
-        *desk = None;
+        *presence_watch = None;
         return;
     };
-    let desk = desk.get_or_insert_with(|| PresenceWatch {
+    let presence_watch = presence_watch.get_or_insert_with(|| PresenceWatch {
         terminals: AgentTerminals::for_session(processes),
         children: Vec::new(),
     });
-    if let Some(last_input) = desk.terminals.last_input_time() {
-        session.report_presence(last_input, command.away_after, &mut desk.children);
+    if let Some(last_input) = presence_watch.terminals.last_input_time() {
+        session.report_presence(last_input, command.away_after, &mut presence_watch.children);
     }
 }
 

@@ -48,8 +48,9 @@ pub(super) fn choose_route(
     let mut terminals =
         interactive.as_ref().map(|agent| AgentTerminals::new(agent.terminals(), agent.has_daemon_clients()));
     let last_input = terminals.as_mut().and_then(AgentTerminals::record_input_baseline);
-    let desk = last_input.zip(interactive.as_ref());
-    question.desk = desk.map(|(last_input, agent)| PresenceSnapshot { last_input, children: agent.children() });
+    let terminal_state = last_input.zip(interactive.as_ref());
+    question.presence =
+        terminal_state.map(|(last_input, agent)| PresenceSnapshot { last_input, children: agent.children() });
 
     if let Some(reason) = question.terminal_only {
         return QuestionRoute::Terminal(reason);

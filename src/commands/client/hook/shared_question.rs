@@ -38,7 +38,7 @@ const UNMATCHED: &str = "Codex's prompt asks something other than its hook repor
 struct QuestionHandover {
     socket: PathBuf,
     call: CallAwaitingPermission,
-    desk: Option<PresenceSnapshot>,
+    presence: Option<PresenceSnapshot>,
 }
 
 /// Starts the background process for a question, if Codex's daemon can take its answer. Returns whether it did.
@@ -58,7 +58,8 @@ pub(super) fn hand_over_to_background(
         let call = session.claim_call(input, kind == ApprovalKind::McpTool)?;
         session.save().ok()?;
         drop(session);
-        let handover = simd_json::to_string(&QuestionHandover { socket, call, desk: question.desk.clone() }).ok()?;
+        let handover =
+            simd_json::to_string(&QuestionHandover { socket, call, presence: question.presence.clone() }).ok()?;
         let (reader, mut writer) = io::pipe().ok()?;
         watchdog::start_in_background("--share-question", reader.into()).ok()?;
         write!(writer, "{handover}\n{}", input.root.text).ok()
@@ -113,13 +114,13 @@ fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, call: &Call
 pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let text = read_input()?;
     let (handover, payload) = text.split_once('\n').ok_or("the input is not from a hook")?;
-    let QuestionHandover { socket, call, desk } = simd_json::from_slice(&mut handover.as_bytes().to_vec())?;
+    let QuestionHandover { socket, call, presence } = simd_json::from_slice(&mut handover.as_bytes().to_vec())?;
     let root = scan(payload.as_bytes()).map_err(|error| error.to_string())?.root;
     let mut input = HookInput::new(command, root)?;
     input.directory = call.directory.clone().or(input.directory);
     let policy = ContentPolicy::new(command, config);
     let mut question = AgentQuestion::from_hook(&input, &policy).ok_or("the input is not a question")?;
-    question.desk = desk;
+    question.presence = presence;
     let files = SessionFiles::new(command, &input.session)?;
     let link = RelayLink::from_config(&command.url, config);
     let shared = SharedQuestion { command, link, policy, files, input, call, question };

@@ -34,7 +34,7 @@ pub(super) struct AgentQuestion {
     /// Why the question can be answered only in the agent's terminal, if that is so.
     pub(super) terminal_only: Option<&'static str>,
     /// Missing if the agent has no terminal.
-    pub(super) desk: Option<PresenceSnapshot>,
+    pub(super) presence: Option<PresenceSnapshot>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -171,7 +171,7 @@ impl AgentQuestion {
             data.raw(name, answers.as_bytes());
         }
         let event = DraftEvent { subject, ..DraftEvent::new("attention.requested", text.filter(), finish_json(data)) };
-        Self { event, terminal_only: None, desk: None }
+        Self { event, terminal_only: None, presence: None }
     }
 
     fn new_form(input: &HookInput<'_>, text: &QuestionText<'_>, subject: Option<String>, form: FormContent) -> Self {

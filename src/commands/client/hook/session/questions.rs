@@ -173,7 +173,7 @@ impl LockedSession<'_> {
             reason: String::new(),
             is_shared: false,
             has_moved: false,
-            presence: question.desk.clone().map(|asked| UserPresence { asked, stage: PresenceStage::NoReaction }),
+            presence: question.presence.clone().map(|asked| UserPresence { asked, stage: PresenceStage::NoReaction }),
         });
         id
     }
