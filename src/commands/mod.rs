@@ -34,10 +34,21 @@ pub use client::hook::fuzzing::fuzz_hook_input;
 /// Runs the subcommand that `config` names, with output on standard output. Returns `None` if there is none.
 #[must_use]
 pub fn dispatch(config: &Config) -> Option<ExitCode> {
+    print_value_warnings(config);
     let Some(command) = &config.arguments.command else {
         return config.command.as_ref().map(|command| run(command, config, &mut io::stdout()));
     };
     Some(exit_status(run_subcommand(command, config)))
+}
+
+/// Prints a subcommand's warnings. The server and `check-config` report them along with their other warnings.
+fn print_value_warnings(config: &Config) {
+    if config.arguments.command.is_none() && matches!(config.command, None | Some(CliCommand::CheckConfig(_))) {
+        return;
+    }
+    for warning in &config.value_warnings {
+        let _unread = writeln!(io::stderr(), "aep-relay: warning: {}", terminal::escape_unprintable(warning));
+    }
 }
 
 /// Reports help, the version or an invalid setting, and returns the exit status.

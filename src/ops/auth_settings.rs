@@ -18,12 +18,15 @@ pub(crate) struct AuthSettings {
     pub(crate) issuers: Vec<Arc<JwtSettings>>,
     /// The limits of single principals, by name.
     pub(crate) limits: BTreeMap<String, PrincipalLimits>,
+    /// Warnings about the units of those limits.
+    pub(crate) unit_warnings: Vec<String>,
 }
 
 impl AuthSettings {
     /// Returns warnings about settings that are valid, but probably mistakes.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.open_issuer_warnings().chain(self.literal_placeholder_warnings()).chain(self.unused_limit_warnings())
+        let limit_warnings = self.unused_limit_warnings().chain(self.unit_warnings.iter().cloned());
+        self.open_issuer_warnings().chain(self.literal_placeholder_warnings()).chain(limit_warnings)
     }
 
     /// Returns a warning for each limit that names neither a configured token nor a subject of a configured issuer.

@@ -310,6 +310,21 @@ fn a_small_plain_number_for_a_long_duration_gets_a_warning() {
 }
 
 #[test]
+fn values_in_variables_and_the_file_get_unit_warnings() {
+    let report = |[age, cluster_age, rate]: [&str; 3]| {
+        let text = format!("history-age = {age}\n[[auth.limit]]\nprincipal = 'token:a'\nbyte-rate = {rate}\n");
+        let file = TempFile::with_content("units.toml", text.as_bytes());
+        run_for_stdout(&["check-config", file.path()], &[("AEP_CLUSTER_AGE", cluster_age)])
+    };
+    let suspect = report(["'1M'", "2M", "10"]);
+    let healthy = report(["'1month'", "2m", "'10MB'"]);
+    for warning in ["history-age is 1", "AEP_CLUSTER_AGE is 2", "the byte-rate of auth.limit"] {
+        assert!(suspect.contains(warning), "{suspect}");
+        assert!(!healthy.contains(warning), "{healthy}");
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn the_help_of_every_subcommand_has_an_example() {
     let mut paths = vec![String::new()];

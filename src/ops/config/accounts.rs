@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 
+use super::setting::value::parse_duration;
+use super::unit_warnings::has_capital_m;
+
 /// An account management subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountCommand {
@@ -121,12 +124,19 @@ fn command(name: &'static str, about: &'static str, example: &str) -> Command {
     Command::new(name).about(about).after_help(format!("Example:\n  aep-relay {example}\n\n{AFTER_HELP}"))
 }
 
+/// Parses an `--expires-in` like any other duration, except that `M` keeps its released meaning of months.
+pub(super) fn parse_lifetime(text: &str) -> Result<Duration, humantime::DurationError> {
+    match parse_duration(text) {
+        Some(lifetime) if !has_capital_m(text) => Ok(lifetime),
+        _ => text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text)),
+    }
+}
+
 fn expires_in_argument() -> Arg {
-    let duration = |text: &str| text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
     Arg::new("expires-in")
         .long("expires-in")
         .value_name("DURATION")
-        .value_parser(duration)
+        .value_parser(parse_lifetime)
         .help("Time until the credential expires, in seconds or with a unit, such as 12h or 30d [default: no expiry]")
 }
 

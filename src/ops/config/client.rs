@@ -3,6 +3,7 @@
 //! The server does not read `AEP_URL`, so it is an argument here. The token is a setting (`token.rs`).
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -340,8 +341,10 @@ pub(super) fn selection_arguments() -> [Arg; 6] {
         several(value_argument(
             "type",
             "TYPE",
-            "Show only this event type, such as run.failed or 'tool.*' (repeatable)",
-        )),
+            "Show only these event types, such as run.failed or 'tool.*' (comma-separated or repeated)",
+        ))
+        .value_delimiter(',')
+        .value_parser(|kind: &str| Ok::<_, Infallible>(kind.trim().to_owned())),
         several(value_argument("agent", "AGENT", "Show only this agent (repeatable)")),
         value_argument("severity", "LEVEL", "Show only this severity and higher").value_parser(SEVERITIES),
         value_argument("filter", "JSON", r#"Filter on other attributes, such as '{"run":"r1"}'"#),

@@ -173,8 +173,8 @@ pub struct Config {
     is_scaled: bool,
     machine: Machine,
     unknown: UnknownVariables,
-    /// Warnings of durations that probably lack a unit.
-    unit_warnings: Vec<String>,
+    /// Warnings about values that probably do not mean what the user intended.
+    pub(crate) value_warnings: Vec<String>,
     /// An embedded relay's settings, which a reload starts from.
     embedded: Option<EmbeddedSettings>,
 }
@@ -384,7 +384,7 @@ impl Config {
             // Must come after every setting that reads a file.
             files: settings.loaded_files(),
             unknown: UnknownVariables::default(),
-            unit_warnings: unit_warnings::warnings(&settings),
+            value_warnings: [unit_warnings::warnings(&settings), args.warnings.clone()].concat(),
             embedded: None,
         })
     }
@@ -426,7 +426,7 @@ impl Config {
             .warnings()
             .chain(self.listed.iter().filter_map(|setting| self.unused_flag_warning(setting)))
             .collect();
-        warnings.extend_from_slice(&self.unit_warnings);
+        warnings.extend_from_slice(&self.value_warnings);
         if self.data_dir.starts_with("~") {
             warnings.push(format!(
                 "the data directory ./{} already exists, so its ~ is not expanded to your home directory; to use \
@@ -620,3 +620,5 @@ fn parse_bundle_id(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod value_warning_tests;

@@ -1,26 +1,98 @@
-//! Warns of a duration without a unit that was probably meant as days or hours, such as `--history-age 30`.
+//! Warns of a duration or size whose unit is probably not the intended one, such as `--history-age 30` or `1M`.
 
 use std::time::Duration;
 
-use super::setting::value::parse_duration;
-use super::setting::{Setting, Settings};
+use super::setting::value::{parse_bytes, parse_duration};
+use super::setting::{Setting, Settings, Source};
 use super::table::rows;
 
-/// Only settings whose default is at least this long are checked.
-const LONG_DEFAULT: Duration = Duration::from_secs(86_400);
-/// From this value on, a plain number was probably meant as seconds.
-const PLAUSIBLE_VALUE: Duration = Duration::from_secs(3600);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
+/// Checks every duration and size that the operator has set.
 pub(super) fn warnings(settings: &Settings<'_>) -> Vec<String> {
-    let durations = rows().filter(|row| row.placeholder() == "SECONDS");
-    let warnings = durations.filter_map(|row| {
-        let Setting { name, value, .. } = settings.find(row.flag)?;
-        let default = parse_duration(row.default_text().strip_prefix("default ")?)?;
+    let warnings = rows().filter_map(|row| {
+        let Setting { name, value, .. } = settings.find(row.flag).filter(|given| given.source != Source::Default)?;
         let value = value.trim();
-        let duration = parse_duration(value)?;
-        let has_unit = value.contains(char::is_alphabetic);
-        (default >= LONG_DEFAULT && !has_unit && !duration.is_zero() && duration < PLAUSIBLE_VALUE)
-            .then(|| format!("{name} is {value}, which means {value} seconds; add a unit: s, m, h or d"))
+        let default_text = row.default_text();
+        let default = default_text.strip_prefix("default ").unwrap_or_default();
+        let problem = match row.placeholder() {
+            "SECONDS" => duration_problem(value, parse_duration(default).unwrap_or_default()),
+            "BYTES" if row.flag.ends_with("-rate") => byte_rate_problem(value),
+            "BYTES" => size_problem(value, parse_bytes(default).unwrap_or_default()),
+            _ => None,
+        };
+        Some(format!("{name} is {value}, {}", problem?))
     });
     warnings.collect()
+}
+
+/// Checks a duration in which `M` means minutes. `default` is zero if there is none.
+pub(super) fn duration_problem(value: &str, default: Duration) -> Option<String> {
+    // Nobody means months in `1H30M`.
+    let has_hours = units(value).any(|unit| unit.starts_with(['h', 'H']));
+    if has_capital_m(value) && !has_hours {
+        return Some("in which M means minutes, not months; write m for minutes, or months".to_owned());
+    }
+    plain_seconds_problem(value, default)
+}
+
+/// Checks an `--expires-in`, in which `M` means months.
+pub(super) fn lifetime_problem(value: &str, default: Duration) -> Option<String> {
+    if has_capital_m(value) {
+        return Some("in which M means months, not minutes; write m for minutes, or months".to_owned());
+    }
+    plain_seconds_problem(value, default)
+}
+
+/// Checks a threshold of `check`, the only durations in which a plain number means milliseconds.
+pub(super) fn threshold_problem(value: &str) -> Option<String> {
+    match value.parse::<f64>() {
+        Ok(number) if number > 0.0 && number <= 10.0 => {
+            Some(format!("which means {value} milliseconds; write {value}s or {value}ms"))
+        }
+        Ok(_) => None,
+        Err(_) => duration_problem(value, Duration::ZERO),
+    }
+}
+
+/// Finds a plain number that is so far from the default that it was probably meant in another unit.
+fn plain_seconds_problem(value: &str, default: Duration) -> Option<String> {
+    let duration = parse_duration(value)?;
+    if units(value).next().is_some() || duration.is_zero() || default.is_zero() {
+        return None;
+    }
+    let is_too_short = (default >= DAY && duration < HOUR) || (default >= 10 * MINUTE && duration < MINUTE);
+    if is_too_short {
+        return Some(format!("which means {value} seconds; add a unit: s, m, h or d"));
+    }
+    // 30000 is a round number of milliseconds, but 36000 is a round number of hours.
+    let is_round = duration.as_secs().is_multiple_of(1000) && !duration.as_secs().is_multiple_of(HOUR.as_secs());
+    let is_milliseconds = duration >= default * 100 && (is_round || default < Duration::from_secs(1));
+    is_milliseconds.then(|| format!("which means {value} seconds, not milliseconds; write {value}ms or {value}s"))
+}
+
+/// Finds a plain number that was probably meant as kilobytes or megabytes.
+fn size_problem(value: &str, default: usize) -> Option<String> {
+    let plausible = (default >> 14).max(1024);
+    let is_too_small = (1..plausible).contains(&value.parse().ok()?);
+    is_too_small.then(|| format!("which means {value} bytes; add a unit: B, KiB, MiB or GiB"))
+}
+
+/// Checks a number of bytes per second, which people may write like a bit rate.
+pub(super) fn byte_rate_problem(value: &str) -> Option<String> {
+    if units(value).any(|unit| matches!(unit, "Kb" | "Mb" | "Gb")) {
+        return Some("in which b means bytes, not bits; write B, and divide a number of bits by 8".to_owned());
+    }
+    size_problem(value, 0)
+}
+
+/// Returns whether a duration has the unit `M`, which means minutes in some programs and months in others.
+pub(super) fn has_capital_m(value: &str) -> bool {
+    units(value).any(|unit| unit == "M")
+}
+
+fn units(value: &str) -> impl Iterator<Item = &str> {
+    value.split(|character: char| !character.is_alphabetic()).filter(|unit| !unit.is_empty())
 }

@@ -259,3 +259,18 @@ fn a_new_positions_file_reads_a_session_only_back_to_its_last_position() {
     let saved: Vec<serde_json::Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     assert_eq!(saved.iter().find(|entry| entry["session"] == "a").unwrap()["seq"], 2499);
 }
+
+#[test]
+fn type_takes_a_list_and_an_impossible_type_gets_a_warning_on_standard_error() {
+    let relay = Relay::start_default();
+    let kinds = ["tool.failed", "run.failed", "run.started"].into_iter().zip(0..);
+    let sent: Vec<String> = kinds.map(|(kind, seq)| event("a", seq).kind(kind).build()).collect();
+    sent.iter().for_each(|event| relay.publish(&[event]));
+    for types in ["tool.failed,run.failed", "tool.*, run.failed"] {
+        assert_eq!(output_lines(relay.address(), &["--no-follow", "--type", types]), sent[..2]);
+    }
+    let output = run(&relay, &["tail", "--no-follow", "--type=tool"]);
+    assert_eq!(expect_stdout(&output, 0), "");
+    let warning = String::from_utf8(output.stderr).unwrap();
+    assert!(warning.starts_with("aep-relay: warning: --type is tool, ") && warning.contains("'tool.*'"), "{warning}");
+}

@@ -247,6 +247,7 @@ fn hook_arguments() -> [Arg; 11] {
             .value_parser(duration),
         value_argument("secret-env", "NAME", "Mask the value of this environment variable when redacting (repeatable)")
             .action(ArgAction::Append)
+            .value_delimiter(',')
             .value_parser(NonEmptyStringValueParser::new()),
         switch_argument("keep-pii", "Do not mask email addresses and phone numbers when redacting"),
     ]

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 
+use crate::ops::config::accounts::parse_lifetime;
+
 /// A subcommand that works with JWTs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JwtCommand {
@@ -40,7 +42,6 @@ pub(super) fn add_subcommands(group: Command) -> Command {
         return group;
     }
     let option = |name, value, help| Arg::new(name).long(name).value_name(value).help(help);
-    let duration = |text: &str| text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
     let sign = Command::new("sign")
         .about("Print a JWT signed with the secret-file from the configuration's [auth.jwt] table")
         .arg(
@@ -55,7 +56,7 @@ pub(super) fn add_subcommands(group: Command) -> Command {
         .arg(
             option("expires-in", "DURATION", "Time until the token expires, in seconds or with a unit, such as 12h")
                 .default_value("1h")
-                .value_parser(duration),
+                .value_parser(parse_lifetime),
         )
         .after_help("Example:\n  aep-relay token sign --config relay.toml --sub ann --grants '{\"read\":true}'");
     let inspect = Command::new("inspect")

@@ -16,6 +16,7 @@ pub(super) mod scope;
 pub(super) mod setup;
 #[cfg(feature = "client")]
 pub(super) mod target_url;
+pub(super) mod value_warnings;
 
 use std::path::PathBuf;
 

@@ -9,7 +9,7 @@ use clap::{Arg, ArgMatches, Command};
 use super::{SettingRow, rows};
 use crate::ops::config::command::arguments::CommandArguments;
 use crate::ops::config::command::scope::SettingScope;
-use crate::ops::config::command::{CliCommand, SERVE, commands, groups};
+use crate::ops::config::command::{CliCommand, SERVE, commands, groups, value_warnings};
 #[cfg(feature = "client")]
 use crate::ops::config::command::{arguments::Subcommand, target_url};
 #[cfg(feature = "client")]
@@ -63,6 +63,8 @@ pub struct CommandLine {
     flags: HashMap<&'static str, String>,
     command: Option<CliCommand>,
     command_arguments: CommandArguments,
+    /// Warnings about arguments that probably do not mean what the user intended.
+    pub(in crate::ops::config) warnings: Vec<String>,
     /// The settings that the subcommand reads.
     pub(in crate::ops::config) scope: SettingScope,
     /// Where the subcommand's URL came from, unless it is the default.
@@ -80,6 +82,7 @@ impl CommandLine {
         // Clap copies each setting into each subcommand. For all settings, that takes milliseconds, which an agent
         // would pay for each hook. Only help and error messages need the settings that the arguments do not name.
         let named: Vec<_> = rows().filter(|row| arguments.iter().any(|word| row.matches_argument(word))).collect();
+        let mut warnings: Vec<_> = named.iter().filter_map(|row| row.repeated_list_warning(&arguments)).collect();
         let mut matches = match_arguments(command_with_settings(&named), arguments.clone())
             .map_err(|error| reparse_with_all_settings(error, arguments))?;
         #[cfg(feature = "client")]
@@ -87,8 +90,11 @@ impl CommandLine {
         let mut flags: HashMap<_, _> =
             named.iter().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
         let name = matches.subcommand_name().unwrap_or_default();
-        let scope =
-            commands().find(|(command, _)| command.get_name() == name).map_or(SettingScope::Server, |(_, scope)| scope);
+        let definition = commands().find(|(command, _)| command.get_name() == name);
+        let scope = definition.as_ref().map_or(SettingScope::Server, |(_, scope)| *scope);
+        if let (Some((command, _)), Some((_, given))) = (&definition, matches.subcommand()) {
+            warnings.extend(value_warnings::warnings(command, given));
+        }
         let applies = |flag| scope.includes(flag) || scope.address_settings().contains(&flag);
         if let Some(row) = rows().find(|row| flags.contains_key(row.flag) && !applies(row.flag)) {
             let message = format!("--{} does not apply to 'aep-relay {name}'; remove it", row.flag);
@@ -116,6 +122,7 @@ impl CommandLine {
             flags,
             command,
             command_arguments,
+            warnings,
             scope,
             #[cfg(feature = "client")]
             url_source,
@@ -275,6 +282,14 @@ impl SettingRow {
     fn matches_argument(&self, word: &OsStr) -> bool {
         let name = word.as_encoded_bytes().strip_prefix(b"--").and_then(|rest| rest.split(|byte| *byte == b'=').next());
         name == Some(self.flag.as_bytes())
+    }
+
+    /// Warns if a list is given as a repeated flag, which drops all but the last value.
+    fn repeated_list_warning(&self, arguments: &[OsString]) -> Option<String> {
+        let is_list = matches!(self.placeholder(), "ORIGINS" | "HOSTS" | "NETWORKS") || self.flag == "cluster-url";
+        let is_repeated = arguments.iter().filter(|word| self.matches_argument(word)).count() > 1;
+        (is_list && is_repeated)
+            .then(|| format!("--{} is repeated, and only the last one counts; separate a list with commas", self.flag))
     }
 
     fn to_argument(&self) -> Arg {

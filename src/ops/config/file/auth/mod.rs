@@ -12,6 +12,7 @@ use crate::ops::auth::{Token, hash};
 use crate::ops::auth_settings::{AuthSettings, NamedToken, PrincipalLimits};
 use crate::ops::config::setting::value::{parse_bytes, parse_integer};
 use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
+use crate::ops::config::unit_warnings::byte_rate_problem;
 use crate::wire::json;
 
 /// Large enough for a bundle of all public CAs.
@@ -34,10 +35,12 @@ pub(super) fn read(settings: &Settings<'_>, path: &str, text: &str) -> Result<Op
     let table = reader.read_table(auth, "[auth]", &["token", "jwt", "limit"])?;
     let tokens = reader
         .read_list(table.get("token"), "auth.token must be an array of tables; start each entry with [[auth.token]]")?;
+    let mut unit_warnings = Vec::new();
     Ok(Some(AuthSettings {
         tokens: tokens.iter().map(|token| reader.read_token(token)).collect::<Result<_, _>>()?,
         issuers: table.get("jwt").map(|jwt| reader.read_issuers(jwt)).transpose()?.unwrap_or_default(),
-        limits: reader.read_limits(table.get("limit"))?,
+        limits: reader.read_limits(table.get("limit"), &mut unit_warnings)?,
+        unit_warnings,
     }))
 }
 
@@ -66,7 +69,13 @@ impl AuthReader<'_> {
     }
 
     /// Reads the `[[auth.limit]]` entries.
-    fn read_limits(&self, node: Option<&TomlNode<'_>>) -> Result<BTreeMap<String, PrincipalLimits>, ConfigError> {
+    fn read_limits(
+        &self,
+        node: Option<&TomlNode<'_>>,
+        warnings: &mut Vec<String>,
+    ) -> Result<BTreeMap<String, PrincipalLimits>, ConfigError> {
+        let text_of =
+            |node: &TomlNode<'_>| node.get_ref().as_str().map_or_else(|| to_json(node.get_ref()), str::to_owned);
         let mut limits = BTreeMap::new();
         for entry in
             self.read_list(node, "auth.limit must be an array of tables; start each entry with [[auth.limit]]")?
@@ -74,9 +83,8 @@ impl AuthReader<'_> {
             let table = self.read_table(entry, "[[auth.limit]]", &["principal", "rate", "byte-rate", "connections"])?;
             let limit = |key: &str, unit: &str, parse: fn(&str) -> Option<usize>, max: usize| {
                 let read = |node: &TomlNode<'_>| {
-                    let text = node.get_ref().as_str().map_or_else(|| to_json(node.get_ref()), str::to_owned);
                     let problem = || self.error_at(node, &format!("{key} must be from 1 to {max} {unit}"));
-                    parse(&text).filter(|limit| (1..=max).contains(limit)).ok_or_else(problem)
+                    parse(&text_of(node)).filter(|limit| (1..=max).contains(limit)).ok_or_else(problem)
                 };
                 table.get(key).map(read).transpose()
             };
@@ -84,10 +92,13 @@ impl AuthReader<'_> {
             let bytes = limit("byte-rate", "bytes per second", parse_bytes, PrincipalLimits::BYTES_MAX)?;
             let connections =
                 limit("connections", "streams and WebSockets", parse_integer, PrincipalLimits::EVENTS_MAX)?;
-            if limits
-                .insert(self.read_string(entry, "principal")?, PrincipalLimits { events, bytes, connections })
-                .is_some()
+            let principal = self.read_string(entry, "principal")?;
+            if let Some(rate) = table.get("byte-rate").map(text_of)
+                && let Some(problem) = byte_rate_problem(&rate)
             {
+                warnings.push(format!("the byte-rate of auth.limit {principal:?} is {rate}, {problem}"));
+            }
+            if limits.insert(principal, PrincipalLimits { events, bytes, connections }).is_some() {
                 return Err(self.error_at(entry, "another [[auth.limit]] entry has the same principal; merge the two"));
             }
         }
