@@ -138,6 +138,14 @@ fn description_is_public_on_the_main_listener_and_protected_on_the_admin_listene
 }
 
 #[test]
+fn each_listener_names_the_origin_of_its_description_as_the_server() {
+    let relay = start_with_admin(|_| ());
+    for address in [relay.address(), relay.admin_address()] {
+        assert_eq!(fetch_openapi_document(address)["servers"], json!([{"url": "/"}]));
+    }
+}
+
+#[test]
 fn security_lists_the_places_that_accept_the_token() {
     let relay = start_with_admin(|_| ());
     let main = fetch_openapi_document(relay.address());

@@ -28,9 +28,15 @@ pub(super) struct TokenRule {
 struct ApiDocument {
     openapi: &'static str,
     info: SortedMembers,
+    servers: Vec<ApiServer>,
     tags: Vec<OwnedValue>,
     paths: SortedMembers<SortedMembers<ApiOperation>>,
     components: SortedMembers<SortedMembers>,
+}
+
+#[derive(Serialize)]
+struct ApiServer {
+    url: &'static str,
 }
 
 /// Builds the document as JSON, without the routes that the fragment `disabled` describes.
@@ -42,7 +48,9 @@ pub(super) fn build(fragments: &[&str], disabled: Option<&str>, routes: impl Ite
         disabled.as_ref().is_some_and(|fragment| fragment.find_operation(route.pattern, route.method).is_some())
     };
     let mut routes: Vec<_> = routes.filter(|route| !is_disabled(route)).collect();
-    let mut document = ApiDocument { openapi: "3.1.0", ..ApiDocument::default() };
+    // A client resolves this URL against the document's own, so it also holds behind a proxy.
+    let servers = vec![ApiServer { url: "/" }];
+    let mut document = ApiDocument { openapi: "3.1.0", servers, ..ApiDocument::default() };
     for fragment in fragments {
         routes = document.merge(ApiFragment::parse(fragment), routes);
     }
