@@ -1,15 +1,25 @@
 # kubernetes-cluster.yaml: three relays that share a NATS JetStream stream. NATS itself is not included.
 #
-# Set `image` to where you have pushed the image of `aep-relay generate container`. Create the tokens first:
+# The image `aep-relay` is in a release's aep-relay-VERSION-ARCHITECTURE.oci.tar, or `aep-relay generate container`
+# builds it. Push it to your registry and set `image`, or import it on each node and add `imagePullPolicy: Never`.
+#
+# Create the tokens first:
 #   kubectl create secret generic aep-relay \
 #     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)"
+#
+# To upgrade from the manifests of 0.4.0, label the running pods first. Otherwise the service accepts no new connections
+# until a new pod is ready:
+#   kubectl label pods --selector app.kubernetes.io/name=aep-relay,pod-template-hash app.kubernetes.io/component=cluster
 apiVersion: v1
 kind: Service
 metadata:
   name: aep-relay
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector:
     app.kubernetes.io/name: aep-relay
+    # Excludes the pod of a single relay, which does not share the cluster's events.
+    app.kubernetes.io/component: cluster
   ports:
     - {name: http, port: 8787, targetPort: http}
 ---
@@ -23,6 +33,7 @@ spec:
   progressDeadlineSeconds: 3600
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  # This selector omits the component, because Kubernetes refuses to change it in an existing installation.
   selector:
     matchLabels:
       app.kubernetes.io/name: aep-relay
@@ -30,6 +41,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: aep-relay
+        app.kubernetes.io/component: cluster
     spec:
       automountServiceAccountToken: false
       # Otherwise Kubernetes defines variables that start with AEP_ for the service.
@@ -48,8 +60,9 @@ spec:
           image: aep-relay
           command: [/aep-relay]
           env:
-            - {name: AEP_HOST, value: "0.0.0.0"}
-            - {name: AEP_ADMIN, value: "0.0.0.0:8788"}
+            # The address :: accepts both IPv4 and IPv6.
+            - {name: AEP_HOST, value: "::"}
+            - {name: AEP_ADMIN, value: "[::]:8788"}
             - {name: AEP_TOKEN_FILE, value: /secrets/token}
             - {name: AEP_ADMIN_TOKEN_FILE, value: /secrets/admin-token}
             - {name: AEP_LOG_FORMAT, value: json}
@@ -101,6 +114,7 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: aep-relay
+              app.kubernetes.io/component: cluster
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -111,3 +125,4 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: aep-relay
+      app.kubernetes.io/component: cluster

@@ -1,6 +1,9 @@
 # kubernetes.yaml: one relay that keeps its history on a volume.
 #
-# Set `image` to where you have pushed the image of `aep-relay generate container`. Create the tokens first:
+# The image `aep-relay` is in a release's aep-relay-VERSION-ARCHITECTURE.oci.tar, or `aep-relay generate container`
+# builds it. Push it to your registry and set `image`, or import it on each node and add `imagePullPolicy: Never`.
+#
+# Create the tokens first:
 #   kubectl create secret generic aep-relay \
 #     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)"
 apiVersion: v1
@@ -8,8 +11,11 @@ kind: Service
 metadata:
   name: aep-relay
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector:
     app.kubernetes.io/name: aep-relay
+    # Excludes the pods of a cluster.
+    app.kubernetes.io/component: single
   ports:
     - {name: http, port: 8787, targetPort: http}
 ---
@@ -21,6 +27,7 @@ spec:
   serviceName: aep-relay
   # Further replicas would not share events. For more than one, use `aep-relay generate kubernetes --cluster`.
   replicas: 1
+  # This selector omits the component, because Kubernetes refuses to change it in an existing installation.
   selector:
     matchLabels:
       app.kubernetes.io/name: aep-relay
@@ -28,6 +35,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: aep-relay
+        app.kubernetes.io/component: single
     spec:
       automountServiceAccountToken: false
       # Otherwise Kubernetes defines variables that start with AEP_ for the service.
@@ -46,8 +54,9 @@ spec:
           image: aep-relay
           command: [/aep-relay]
           env:
-            - {name: AEP_HOST, value: "0.0.0.0"}
-            - {name: AEP_ADMIN, value: "0.0.0.0:8788"}
+            # The address :: accepts both IPv4 and IPv6.
+            - {name: AEP_HOST, value: "::"}
+            - {name: AEP_ADMIN, value: "[::]:8788"}
             - {name: AEP_TOKEN_FILE, value: /secrets/token}
             - {name: AEP_ADMIN_TOKEN_FILE, value: /secrets/admin-token}
             - {name: AEP_LOG_FORMAT, value: json}

@@ -3,20 +3,21 @@
 //! No Kubernetes takes part. The test does what a kubelet would, in a network namespace that has only loopback.
 
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::program::{expect_success, signal};
 use crate::support::wait::wait_with_timeout;
 use crate::support::*;
 use crate::{namespace, python};
 
-/// An address other than the one that the relay would allow as `localhost`.
-const POD_IP: &str = "127.0.0.77";
+/// The pod's addresses differ from those that the relay would allow as `localhost`.
+const POD_IPV4: &str = "127.0.0.77";
+const POD_IPV6: &str = "fd00::77";
 const TOKEN: (&str, &str) = ("Authorization", "Bearer secret-token");
 const ADMIN_TOKEN: (&str, &str) = ("Authorization", "Bearer secret-admin-token");
 
@@ -30,25 +31,35 @@ impl Drop for Process {
     }
 }
 
+/// Generates the manifests, validates them against the schemas, and returns their objects.
+fn generate_objects(arguments: &[&str]) -> Vec<Value> {
+    let directory = scratch_directory("manifests");
+    let file = expect_success(
+        Command::new(Relay::binary()).args(["generate", "kubernetes", "--output"]).arg(&directory).args(arguments),
+    );
+    let validator = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/manifests.py");
+    let objects = expect_success(Command::new(python::interpreter()).arg(validator).arg(file.trim()));
+    fs::remove_dir_all(directory).unwrap();
+    serde_json::from_str(&objects).unwrap()
+}
+
+fn selects(selector: &Value, labels: &Value) -> bool {
+    selector.as_object().unwrap().iter().all(|(name, value)| labels[name] == *value)
+}
+
 /// The pod of a generated workload. Its volumes are directories below `root`.
 struct Pod {
     spec: Value,
     root: PathBuf,
+    ip: IpAddr,
 }
 
 impl Pod {
-    fn generate(arguments: &[&str]) -> Self {
+    fn new(objects: &[Value], ip: &str) -> Self {
         let root = scratch_directory("pod");
-        let file = expect_success(
-            Command::new(Relay::binary()).args(["generate", "kubernetes", "--output"]).arg(&root).args(arguments),
-        );
-        let validator = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/manifests.py");
-        let objects = expect_success(Command::new(python::interpreter()).arg(validator).arg(file.trim()));
-        let objects: Vec<Value> = serde_json::from_str(&objects).unwrap();
         let service = &objects[0]["spec"];
         let template = &objects[1]["spec"]["template"];
-        assert_eq!(service["selector"], template["metadata"]["labels"]);
-        let pod = Self { spec: template["spec"].clone(), root };
+        let pod = Self { spec: template["spec"].clone(), root, ip: ip.parse().unwrap() };
         assert_eq!(pod.address(&service["ports"][0]["targetPort"]), pod.address(&"http".into()));
         for mount in pod.container()["volumeMounts"].as_array().unwrap() {
             fs::create_dir(pod.host_path(mount["mountPath"].as_str().unwrap())).unwrap();
@@ -70,7 +81,7 @@ impl Pod {
     fn address(&self, port_name: &Value) -> SocketAddr {
         let mut ports = self.container()["ports"].as_array().unwrap().iter();
         let port = &ports.find(|port| port["name"] == *port_name).unwrap()["containerPort"];
-        format!("{POD_IP}:{port}").parse().unwrap()
+        SocketAddr::new(self.ip, serde_json::from_value(port.clone()).unwrap())
     }
 
     fn start(&self) -> Process {
@@ -115,14 +126,20 @@ impl Pod {
         assert_eq!(self.send(&"http".into(), "POST /events", &headers, event).read_response().status, 202);
     }
 
-    /// Starts the pod, stops it as Kubernetes would, and checks that its successor has its events.
-    fn check_rolling_restart(&self) {
-        let events = numbered_events("s", 0..2);
-        let mut relay = self.start();
+    /// Checks that the running pod passes its probes, and serves metrics and clients at its address.
+    fn check_reachable(&self) {
         for probe in ["startupProbe", "readinessProbe", "livenessProbe"] {
             wait_until(probe, || self.passes_probe(probe));
         }
         assert_eq!(self.send(&"admin".into(), "GET /metrics", &[ADMIN_TOKEN], "").read_response().status, 200);
+        assert_eq!(self.send(&"http".into(), "GET /history", &[TOKEN], "").read_response().status, 200);
+    }
+
+    /// Starts the pod, stops it as Kubernetes would, and checks that its successor has its events.
+    fn check_rolling_restart(&self) {
+        let events = numbered_events("s", 0..2);
+        let mut relay = self.start();
+        self.check_reachable();
         let mut stream = Sse::accept(self.send(&"http".into(), "GET /stream", &[TOKEN], "")).0;
         self.publish(&events[0]);
         let log = fs::read_to_string(self.host_path("/log")).unwrap();
@@ -157,12 +174,49 @@ fn the_manifests_are_valid_and_their_pods_start_pass_their_probes_and_stop_witho
 /// Runs in a network namespace, because the manifests listen on fixed ports of all interfaces.
 fn run_pods() {
     namespace::assert_isolated();
-    Pod::generate(&[]).check_rolling_restart();
-    let pod = Pod::generate(&["--cluster"]);
+    expect_success(Command::new("ip").args(["address", "add", POD_IPV6, "dev", "lo", "nodad"]));
+    let single = generate_objects(&[]);
+    let cluster = generate_objects(&["--cluster"]);
+    Pod::new(&single, POD_IPV4).check_rolling_restart();
+    let pod = Pod::new(&cluster, POD_IPV6);
     let mut nats = Command::new(require::program("nats-server"));
     nats.args(["-js", "--addr", "127.0.0.1", "--store_dir", &pod.host_path("/nats")]).stderr(Stdio::null());
     let _nats = Process(nats.spawn().unwrap());
     wait_until("NATS listens", || TcpStream::connect("127.0.0.1:4222").is_ok());
     pod.check_rolling_restart();
+
+    let check_addresses = |ips: &[&str]| {
+        for objects in [&single, &cluster] {
+            let mut pod = Pod::new(objects, ips[0]);
+            let _relay = pod.start();
+            for ip in ips {
+                pod.ip = ip.parse().unwrap();
+                pod.check_reachable();
+            }
+        }
+    };
+    check_addresses(&[POD_IPV4, POD_IPV6]);
+    // Container runtimes set this in the pods of IPv4-only networks.
+    fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1").unwrap();
+    check_addresses(&[POD_IPV4]);
     fs::remove_dir_all(&pod.root).unwrap();
+}
+
+#[test]
+#[ignore = "needs Python"]
+fn services_select_only_their_own_pods_and_immutable_selectors_stay_as_released() {
+    let single = generate_objects(&[]);
+    let cluster = generate_objects(&["--cluster"]);
+    let pod_labels = |objects: &[Value]| objects[1]["spec"]["template"]["metadata"]["labels"].clone();
+    // In 0.4.0, both workloads had these labels and this selector.
+    let released = json!({"app.kubernetes.io/name": "aep-relay"});
+    for (own, other) in [(&single, &cluster), (&cluster, &single)] {
+        let selector = &own[0]["spec"]["selector"];
+        assert!(selects(selector, &pod_labels(own)));
+        assert!(!selects(selector, &pod_labels(other)));
+        assert!(!selects(selector, &released));
+        assert_eq!(own[1]["spec"]["selector"], json!({"matchLabels": released}));
+        assert!(selects(&released, &pod_labels(own)));
+    }
+    assert_eq!(cluster[2]["spec"]["selector"]["matchLabels"], cluster[0]["spec"]["selector"]);
 }
