@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use aep_relay::ops::relay_url::RelayUrl;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use super::event::trace::Trace;
 use super::event::{Attributes, EVENT_BYTES_MAX, event_bytes_min, session};
 use super::failure::Failure;
 use super::progress::Progress;
+use super::values::{parse_duration, parse_latency, parse_size};
 
 pub(crate) const CONSUMERS_MAX: u32 = 100_000;
 /// Maximum of consumers × followed sessions. Tracking each pair takes memory.
@@ -25,7 +27,7 @@ Example:
   aep-load capacity --consumers 1000 --p99 50ms --target http://127.0.0.1:8787
 
 TIME is a duration such as 500ms, 2s or 1m30s.
-If the server requires a token, set AEP_TOKEN.
+If the server requires a token, set AEP_TOKEN or AEP_TOKEN_FILE.
 
 Exit status:
   0  Every event arrived once, intact and in order.
@@ -50,11 +52,17 @@ pub(crate) struct Arguments {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Common options")]
 pub(crate) struct CommonArgs {
-    /// Server to test: an http or https URL, or unix:/PATH. To trust a private CA, set AEP_TLS_CA to its PEM file.
+    /// Server to test: an http or https URL, or unix:/PATH.
     /// For a cluster, separate the URLs with commas; connections are spread over them, and a consumer moves to the
-    /// next URL each time it reconnects
-    #[arg(long, global = true, value_name = "URL", default_value = "http://127.0.0.1:8787")]
-    pub(crate) target: String,
+    /// next URL each time it reconnects (default: http://127.0.0.1:8787, even if AEP_URL is set)
+    #[arg(long = "target", alias = "url", global = true, value_name = "URL")]
+    pub(crate) given_target: Option<String>,
+    /// Send the token in this file (or set AEP_TOKEN or AEP_TOKEN_FILE)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Trust the CA certificates in this file instead of the system's (or set AEP_TLS_CA)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) tls_ca: Option<PathBuf>,
     /// Local IP addresses to connect from, in rotation, separated by commas. On Linux, one address allows about 28,000
     /// connections (default: the system chooses one)
     #[arg(long, global = true, value_name = "ADDRESSES", value_delimiter = ',')]
@@ -67,7 +75,7 @@ pub(crate) struct CommonArgs {
     #[arg(value_parser = parse_prefix)]
     pub(crate) session_prefix: String,
     /// Exit with status 3 if the 99th percentile of latency exceeds this time (default for `capacity`: 50ms)
-    #[arg(long, global = true, value_parser = humantime::parse_duration, value_name = "TIME")]
+    #[arg(long, global = true, value_parser = parse_latency, value_name = "TIME")]
     pub(crate) p99: Option<Duration>,
     /// Measure the CPU and memory use of this server process; may be repeated
     #[arg(long, global = true)]
@@ -85,8 +93,11 @@ pub(crate) struct CommonArgs {
     #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) threads: Option<u16>,
     /// Give up after this long without any progress, such as 500ms or 2s
-    #[arg(long, global = true, default_value = "5s", value_parser = humantime::parse_duration, value_name = "TIME")]
+    #[arg(long, global = true, default_value = "5s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) patience: Duration,
+    /// The token to send.
+    #[arg(skip)]
+    pub(crate) token: Option<String>,
     /// Set by SIGINT or SIGTERM to end the run with partial results.
     #[arg(skip)]
     pub(crate) interrupted: Arc<AtomicBool>,
@@ -99,6 +110,10 @@ pub(crate) struct CommonArgs {
 }
 
 impl CommonArgs {
+    pub(crate) fn target(&self) -> &str {
+        self.given_target.as_deref().unwrap_or(RelayUrl::DEFAULT)
+    }
+
     /// Returns whether a signal or the deadline has ended the run.
     pub(crate) fn is_interrupted(&self) -> bool {
         self.is_signalled() || self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
@@ -153,7 +168,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         load: LoadArgs,
         /// End the search within this time, even if its result is then less precise
-        #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
+        #[arg(long, default_value = "5m", value_parser = parse_duration, value_name = "TIME")]
         time_limit: Duration,
     },
     /// Measure delivery rate, latency and CPU use with many consumers
@@ -181,7 +196,7 @@ pub(crate) enum Command {
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
         ramp: Option<u32>,
         /// How long to keep the connections open, such as 500ms or 2s
-        #[arg(long, default_value = "5s", value_parser = humantime::parse_duration, value_name = "TIME")]
+        #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "TIME")]
         hold: Duration,
     },
     /// Check that consumers lose nothing when they disconnect and resume
@@ -264,7 +279,7 @@ pub(crate) struct SessionArgs {
     #[arg(long, default_value_t = 0.0, value_name = "FRACTION")]
     pub(crate) tracked: f64,
     /// Delay before each acknowledgement, such as 10ms
-    #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
+    #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) ack_delay: Duration,
     /// Fraction of acknowledgements to skip, which forces retries. Each event then gets 3 attempts, with a timeout of
     /// 200ms plus --ack-delay
@@ -353,20 +368,20 @@ pub(crate) struct DeviceArgs {
     /// Make phones send filler frames continuously, to measure the cost of rate limiting
     #[arg(long)]
     pub(crate) flood: bool,
-    /// Size of each call and event in bytes
-    #[arg(long, default_value_t = 300)]
+    /// Size of each call and event, in bytes or with a unit such as 4KiB
+    #[arg(long, default_value_t = 300, value_parser = parse_size)]
     pub(crate) size: usize,
-    /// Size of each reply in bytes
-    #[arg(long, default_value_t = 300)]
+    /// Size of each reply, in bytes or with a unit such as 4KiB
+    #[arg(long, default_value_t = 300, value_parser = parse_size)]
     pub(crate) reply_size: usize,
-    /// Size of each timeline update in bytes
-    #[arg(long, default_value_t = 2048)]
+    /// Size of each timeline update, in bytes or with a unit such as 4KiB
+    #[arg(long, default_value_t = 2048, value_parser = parse_size)]
     pub(crate) update_size: usize,
     /// How long to measure, such as 500ms or 2s
-    #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, value_name = "TIME")]
+    #[arg(long, default_value = "10s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) duration: Duration,
     /// How long to run before measuring, such as 500ms or 2s
-    #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
+    #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) warmup: Duration,
     /// The relay's data directory, where the accounts are created (default: AEP_DATA_DIR)
     #[arg(long, value_name = "DIR")]
@@ -535,8 +550,8 @@ pub(crate) struct PaceArgs {
     /// Events per batch
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) batch: u32,
-    /// Size of each event in bytes
-    #[arg(long, default_value_t = 300)]
+    /// Size of each event, in bytes or with a unit such as 4KiB
+    #[arg(long, default_value_t = 300, value_parser = parse_size)]
     pub(crate) size: usize,
     /// Total events per second across all publishers (default: as fast as the server accepts them)
     #[arg(long)]
@@ -545,13 +560,13 @@ pub(crate) struct PaceArgs {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) window: Option<u64>,
     /// How long to publish, such as 500ms or 2s
-    #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, value_name = "TIME")]
+    #[arg(long, default_value = "10s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) duration: Duration,
     /// Stop after this many events, even if --duration has not elapsed
     #[arg(long)]
     pub(crate) events: Option<u64>,
     /// How long to publish before anything is measured, such as 500ms or 2s
-    #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
+    #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) warmup: Duration,
 }
 
@@ -683,7 +698,7 @@ mod tests {
     fn target_and_kind_may_precede_or_follow_the_subcommand() {
         let parse = |arguments: &[&str]| {
             let common = Arguments::parse_from(arguments).common;
-            (common.target, common.kind)
+            (common.target().to_owned(), common.kind)
         };
         assert_eq!(parse(&["aep-load", "ingest"]), ("http://127.0.0.1:8787".into(), ServerKind::Aep));
         assert_eq!(parse(&["aep-load", "--target", "http://h:1", "ingest"]), ("http://h:1".into(), ServerKind::Aep));

@@ -13,6 +13,8 @@ pub(crate) enum Failure {
     Usage(String),
     /// The server is unreachable or dropped the connection.
     Unreachable(ListenAddress, io::Error),
+    /// The server's TLS certificate was not accepted.
+    Certificate(String),
     /// The server refused a request.
     Refused {
         request: &'static str,
@@ -48,7 +50,7 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(what) => f.write_str(what),
+            Self::Usage(what) | Self::Certificate(what) => f.write_str(what),
             Self::Unreachable(address, error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 write!(f, "nothing is listening on {address}: is the server running?")
             }
@@ -60,10 +62,11 @@ impl fmt::Display for Failure {
             }
             Self::Unreachable(address, error) => write!(f, "cannot connect to {address}: {error}"),
             Self::Unauthorized { request, with_token: false } => {
-                write!(f, "{request} was refused with 401: the server requires a token; set AEP_TOKEN")
+                write!(f, "{request} was refused with 401: the server requires a token; pass --token-file, ")?;
+                f.write_str("or set AEP_TOKEN and pass --target")
             }
             Self::Unauthorized { request, with_token: true } => {
-                write!(f, "{request} was refused with 401: the token is wrong; check AEP_TOKEN")
+                write!(f, "{request} was refused with 401: the token is wrong; check AEP_TOKEN or the token file")
             }
             Self::Refused { request, status: 503, .. } => {
                 write!(f, "{request} was refused with 503: the server is at its connection limit or shutting down")

@@ -59,6 +59,7 @@ struct CounterSnapshot {
     foreign_bytes: u64,
     excused: u64,
     server_cpu: Option<Duration>,
+    server_threads: HashMap<u32, ThreadTime>,
     threads: HashMap<u32, ThreadTime>,
 }
 
@@ -96,7 +97,7 @@ impl<'a> Harness<'a> {
     }
 
     fn with_trace(common: &'a CommonArgs, sessions: u32, trace: Option<Arc<Trace>>) -> Result<Self, Failure> {
-        let target = Target::parse_list(&common.target, common.kind, &common.source)?;
+        let target = Target::parse_list(common)?;
         if let Some(pid) = process_stats::first_missing_pid(&common.pid) {
             return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
         }
@@ -332,6 +333,8 @@ impl<'a> Harness<'a> {
             reconnects: publishers.stats.reconnects,
             send_delay: p99(&publishers.stats.send_delay),
             runnable: span.runnable,
+            server_runnable: span.server_runnable,
+            response_time: p99(&publishers.stats.response_times.merged()),
             read_pass: (!is_publishing_saturated).then_some(read_pass),
             publishers_factor: publishers.stats.needed_publishers_factor(round_trip),
             round_trip,
@@ -507,6 +510,7 @@ impl<'a> Harness<'a> {
             foreign_bytes: self.shared.foreign_bytes.load(Ordering::SeqCst),
             excused: self.shared.excused.load(Ordering::SeqCst),
             server_cpu: (!self.common.pid.is_empty()).then(|| process_stats::cpu_time(&self.common.pid)),
+            server_threads: process_stats::thread_times(&self.common.pid),
             threads: process_stats::own_thread_times(),
         }
     }
@@ -542,6 +546,7 @@ impl<'a> Harness<'a> {
             server_cpu,
             busiest_thread: share(threads.iter().map(|time| time.running).max()),
             runnable: share(threads.iter().map(|time| time.running + time.waiting).max()),
+            server_runnable: process_stats::runnable_share(&self.common.pid, &before.server_threads, seconds),
             generator: share(Some(threads.iter().map(|time| time.running).sum())) / cpu_count() as f64,
             timeline: timeline.slices,
             schedule: None,

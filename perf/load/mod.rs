@@ -5,6 +5,7 @@
 //! lost, duplicated and reordered events.
 
 mod arguments;
+mod client_settings;
 mod consumers;
 mod decode;
 mod delivery_check;
@@ -28,6 +29,7 @@ mod target;
 mod transport;
 mod units;
 mod url;
+mod values;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -53,21 +55,21 @@ pub(crate) fn run() -> ExitCode {
         Ok(Verdict::Faulty) => ExitCode::from(FAULTY),
         Ok(Verdict::TooSlow) => ExitCode::from(TOO_SLOW),
         Ok(Verdict::Incomplete(why)) => {
-            print_error(&format!("incomplete: {why}"));
+            print_message(&format!("incomplete: {why}"));
             ExitCode::from(INCOMPLETE)
         }
         Err(Failure::Interrupted) => {
-            print_error("interrupted before anything was measured");
+            print_message("interrupted before anything was measured");
             ExitCode::from(INCOMPLETE)
         }
         Err(failure) => {
-            print_error(&failure.to_string());
+            print_message(&failure.to_string());
             ExitCode::from(INCOMPLETE)
         }
     }
 }
 
-fn print_error(what: &str) {
+fn print_message(what: &str) {
     // If stderr is closed, the exit status still reports the failure.
     let _unread = writeln!(std::io::stderr(), "aep-load: {what}");
 }
@@ -79,6 +81,12 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
     }
     interrupt::install_signal_handlers(&common.interrupted, INCOMPLETE)
         .map_err(|error| Failure::Local("installing signal handlers", error))?;
+    let has_target = !matches!(command, Command::Merge { .. });
+    let target = has_target.then(|| client_settings::apply(&mut common, &|name| std::env::var_os(name))).transpose()?;
+    if let Some(target) = &target {
+        print_message(&format!("the target is {}", target.urls));
+        target.warnings.iter().for_each(|warning| print_message(&format!("warning: {warning}")));
+    }
     let page = common.report.as_deref().map(OutputFile::open).transpose()?;
     let log = common.histograms.as_deref().map(OutputFile::open).transpose()?;
     // Raise the limit to the hard limit. `scenario::run` checks that it is enough.
@@ -86,7 +94,11 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
     common.progress.start(scenario::planned_duration(&command));
     let report = scenario::run(&command, &common, descriptors);
     common.progress.end();
-    let report = report?;
+    let mut report = report?;
+    if let Some(target) = target {
+        report.target = Some(target.urls);
+        report.notes.extend(target.warnings);
+    }
     report.print(common.json)?;
     let page = page.map_or(Ok(()), |page| page.write(Ok(report.to_html().into_bytes())));
     let log = log.map_or(Ok(()), |log| log.write(report.histogram_log()));

@@ -83,6 +83,8 @@ pub(crate) struct PhaseStats {
     pub(crate) busiest_thread: f64,
     /// The largest fraction of the time in which one of the generator's threads ran or waited for a CPU.
     pub(crate) runnable: f64,
+    /// The same for the server's threads, if `--pid` was given.
+    pub(crate) server_runnable: Option<f64>,
     /// The generator's CPU use, as a fraction of all available CPUs.
     pub(crate) generator: f64,
     pub(crate) timeline: Vec<IntervalStats>,

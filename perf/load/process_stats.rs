@@ -38,6 +38,19 @@ pub(crate) fn own_thread_times() -> HashMap<u32, ThreadTime> {
     read_thread_times(std::process::id()).unwrap_or_default()
 }
 
+/// Returns the times of all threads of these processes, by thread id.
+pub(crate) fn thread_times(pids: &[u32]) -> HashMap<u32, ThreadTime> {
+    pids.iter().copied().filter_map(read_thread_times).flatten().collect()
+}
+
+/// Returns the largest fraction of the `seconds` since `before` in which a thread of these processes ran or waited for
+/// a CPU.
+pub(crate) fn runnable_share(pids: &[u32], before: &HashMap<u32, ThreadTime>, seconds: f64) -> Option<f64> {
+    let threads = thread_times(pids).into_iter();
+    let times = threads.map(|(thread, time)| time.since(before.get(&thread).copied().unwrap_or_default()));
+    times.map(|time| time.running + time.waiting).max().map(|time| time.as_secs_f64() / seconds)
+}
+
 pub(crate) fn current_thread_time() -> ThreadTime {
     thread_time(Path::new("/proc/thread-self")).unwrap_or_default()
 }

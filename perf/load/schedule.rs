@@ -18,6 +18,10 @@ const READ_PASSES_MAX: u32 = 20;
 /// The queueing delay and the packet loss from which the network counts as congested.
 const QUEUEING_MAX: Duration = Duration::from_millis(5);
 const LOSS_MAX: f64 = 0.01;
+/// A server whose busiest thread is below this fraction had CPU time to spare.
+const SERVER_IDLE: f64 = 0.5;
+/// A response that is less late than this may be due to a pause of either machine.
+const RESPONSE_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// The measurements of a phase in which events were due at set times.
 #[derive(Debug, Clone, Default)]
@@ -36,6 +40,10 @@ pub(crate) struct ScheduleStats {
     pub(crate) send_delay: Duration,
     /// The fraction of the time in which the generator's busiest thread ran or waited for a CPU.
     pub(crate) runnable: f64,
+    /// The same for the server's busiest thread, if `--pid` was given.
+    pub(crate) server_runnable: Option<f64>,
+    /// The p99 of the time from when a batch was due until the server answered it.
+    pub(crate) response_time: Duration,
     /// If only consumer threads can be saturated: the longest time that one needed to read all its sockets.
     pub(crate) read_pass: Option<Duration>,
     /// How many times more publishers the rate needs, if each connection is what limits it.
@@ -52,6 +60,8 @@ pub(crate) enum Bottleneck {
     Server,
     Network,
     Generator,
+    /// No measurement points to one of the others.
+    Unknown,
 }
 
 impl Bottleneck {
@@ -60,6 +70,7 @@ impl Bottleneck {
             Self::Server => "server",
             Self::Network => "network",
             Self::Generator => "generator",
+            Self::Unknown => "limit unknown",
         }
     }
 }
@@ -89,9 +100,29 @@ impl ScheduleStats {
         } else if loss >= LOSS_MAX {
             (Bottleneck::Network, format!("{:.1} % of TCP segments were lost or reordered", loss * 100.0))
         } else {
-            let failing = if p99 > acceptable || self.not_sent > 0 { "fell behind" } else { "refused or lost events" };
-            (Bottleneck::Server, format!("it, or a proxy in front of it, {failing}"))
+            self.server_evidence(delay)
         })
+    }
+
+    /// Returns whether the server explains a `delay` that the generator and the network do not, and the evidence.
+    fn server_evidence(&self, delay: Duration) -> (Bottleneck, String) {
+        let server = |what: &str| (Bottleneck::Server, format!("it, or a proxy in front of it, {what}"));
+        let unknown = |what: &str| (Bottleneck::Unknown, format!("aep-load and the network kept up, {what}"));
+        let busy = |share: f64| format!("busiest thread ran or waited for a CPU {:.1} % of the time", share * 100.0);
+        let response_delay = self.response_time.saturating_sub(self.round_trip);
+        match self.server_runnable {
+            Some(share) if share >= BUSY => (Bottleneck::Server, format!("its {}", busy(share))),
+            _ if self.is_stalled && !self.is_interrupted => server("refused or lost events, or stopped answering"),
+            Some(share) if share < SERVER_IDLE => {
+                unknown(&format!("and the server's {}; look for a slow disk, a proxy or a pause", busy(share)))
+            }
+            _ if self.not_sent > 0 && !self.is_interrupted => server("did not accept events as fast as they were due"),
+            _ if response_delay >= RESPONSE_DELAY_MIN.max(delay / 2) => {
+                server(&format!("took {} to answer publishers (p99)", format_duration(self.response_time)))
+            }
+            Some(share) => unknown(&format!("and the server's {}", busy(share))),
+            None => unknown("and nothing points to the server; --pid measures a local server's CPU use"),
+        }
     }
 }
 
@@ -110,25 +141,34 @@ mod tests {
 
     #[test]
     fn the_bottleneck_is_the_part_that_explains_the_delay() {
-        use Bottleneck::{Generator, Network, Server};
+        use Bottleneck::{Generator, Network, Server, Unknown};
         let calm =
             || ScheduleStats { send_delay: ms(3), round_trip: ms(20), runnable: 0.5, ..ScheduleStats::default() };
         let congested = |queueing, loss| ScheduleStats { congestion: Congestion { queueing, loss }, ..calm() };
+        let answering = |time, server_runnable| ScheduleStats { response_time: ms(time), server_runnable, ..calm() };
         for (schedule, p99, expected) in [
             (calm(), 25, None),
             (ScheduleStats { runnable: 1.0, ..calm() }, 25, None),
             (ScheduleStats { not_sent: 1, is_interrupted: true, ..calm() }, 25, None),
             (calm(), 35, Some(Network)),
-            (calm(), 500, Some(Server)),
+            (calm(), 500, Some(Unknown)),
+            (answering(500, None), 500, Some(Server)),
+            (answering(500, Some(0.7)), 500, Some(Server)),
+            (answering(500, Some(0.025)), 500, Some(Unknown)),
+            (answering(150, None), 500, Some(Unknown)),
+            (answering(60, None), 60, Some(Unknown)),
+            (answering(20, Some(0.7)), 500, Some(Unknown)),
+            (answering(20, Some(0.95)), 500, Some(Server)),
+            (ScheduleStats { is_stalled: true, ..answering(20, Some(0.025)) }, 5, Some(Server)),
             (ScheduleStats { not_sent: 1, ..calm() }, 5, Some(Server)),
             (ScheduleStats { is_stalled: true, ..calm() }, 5, Some(Server)),
             (ScheduleStats { runnable: 0.95, ..calm() }, 500, Some(Generator)),
             (ScheduleStats { runnable: 0.95, read_pass: Some(ms(100)), ..calm() }, 500, Some(Generator)),
-            (ScheduleStats { runnable: 0.95, read_pass: Some(ms(5)), ..calm() }, 500, Some(Server)),
+            (ScheduleStats { runnable: 0.95, read_pass: Some(ms(5)), ..calm() }, 500, Some(Unknown)),
             (ScheduleStats { send_delay: ms(300), ..calm() }, 500, Some(Generator)),
             (congested(ms(40), 0.0), 500, Some(Network)),
             (congested(ms(1), 0.03), 500, Some(Network)),
-            (congested(ms(1), 0.001), 500, Some(Server)),
+            (congested(ms(1), 0.001), 500, Some(Unknown)),
         ] {
             let found = schedule.bottleneck(ms(p99), ms(30)).map(|(bottleneck, _)| bottleneck);
             assert_eq!(found, expected, "{schedule:?} with {p99} ms");

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, TcpStream};
+use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use aep_relay::base::listen_address::{ListenAddress, unix_path};
 use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::arguments::{PublishTransport, ServerKind};
+use super::arguments::{CommonArgs, PublishTransport, ServerKind};
 use super::decode::Decoder;
 use super::decode::event_stream::{MARKER_SESSION, SseDecoder, SseDialect};
 use super::decode::http::HeadReader;
@@ -23,7 +23,8 @@ use super::event::session::publishing_session;
 use super::failure::Failure;
 use super::source_addresses::SourceAddresses;
 use super::transport::{TlsClient, Transport};
-use super::url::ServerUrl;
+use super::url::{ServerUrl, split_list};
+use crate::tls_advice::explain_certificate_error;
 
 /// The timeout for blocking connects and reads.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,14 +83,14 @@ pub(crate) struct CursorRequest {
 }
 
 impl Target {
-    /// Parses a `--target` that may be a comma-separated list. A Unix socket path is never split.
-    pub(crate) fn parse_list(urls: &str, kind: ServerKind, sources: &[IpAddr]) -> Result<Self, Failure> {
-        match urls.split_once(',') {
-            Some((first, rest)) if kind != ServerKind::Sessions && unix_path(urls).is_none() => {
-                let others = rest.split(',').map(|url| Self::new(url.trim(), kind, sources, 0));
-                Ok(Self { others: others.collect::<Result<_, _>>()?, ..Self::new(first.trim(), kind, sources, 0)? })
+    /// Parses a `--target` that may be a comma-separated list.
+    pub(crate) fn parse_list(common: &CommonArgs) -> Result<Self, Failure> {
+        match split_list(common.target()).split_first() {
+            Some((first, rest)) if common.kind != ServerKind::Sessions => {
+                let others = rest.iter().map(|url| Self::new(url, common, 0));
+                Ok(Self { others: others.collect::<Result<_, _>>()?, ..Self::new(first, common, 0)? })
             }
-            _ => Self::new(urls, kind, sources, 0),
+            _ => Self::new(common.target(), common, 0),
         }
     }
 
@@ -108,27 +109,28 @@ impl Target {
         self.assigned.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Parses the address of one server. Connections start from `sources`, in rotation from index `first_source`. The
-    /// token comes from `AEP_TOKEN`.
-    pub(crate) fn new(url: &str, kind: ServerKind, sources: &[IpAddr], first_source: usize) -> Result<Self, Failure> {
+    /// Parses the address of one server. Connections start from `--source`, in rotation from index `first_source`.
+    pub(crate) fn new(url: &str, common: &CommonArgs, first_source: usize) -> Result<Self, Failure> {
+        let sources = &common.source;
         let usage = |what: String| Failure::Usage(format!("--target: {what}"));
         let (address, tls, authority, base_path) = match unix_path(url) {
             Some(path) => (ListenAddress::Unix(path.into()), None, "localhost".to_owned(), String::new()),
             None if url.contains(',') => return Err(usage("this scenario tests a single server; give one URL".into())),
             None => {
                 let url = ServerUrl::parse(url).map_err(usage)?;
-                let tls = url.is_secure.then(|| TlsClient::new(&url.host)).transpose().map_err(usage)?;
+                let tls = url.is_secure.then(|| TlsClient::new(&url.host, common.tls_ca.as_deref()));
+                let tls = tls.transpose().map_err(Failure::Usage)?;
                 (url.resolve(sources).map_err(usage)?.into(), tls, url.authority, url.base_path)
             }
         };
         Ok(Self {
-            kind,
+            kind: common.kind,
             sources: SourceAddresses::new(sources, &address, first_source)?,
             address,
             tls,
             authority,
             base_path,
-            token: std::env::var("AEP_TOKEN").ok().filter(|token| !token.is_empty()),
+            token: common.token.clone(),
             others: Vec::new(),
             assigned: AtomicUsize::new(0),
         })
@@ -175,7 +177,10 @@ impl Target {
     }
 
     pub(crate) fn connection_failure(&self, error: io::Error) -> Failure {
-        Failure::Unreachable(self.address.clone(), error)
+        match explain_certificate_error(&format!("https://{}", self.authority), &error.to_string()) {
+            Some(message) => Failure::Certificate(message),
+            None => Failure::Unreachable(self.address.clone(), error),
+        }
     }
 
     /// Returns whether the server speaks the activity relay's protocol.
@@ -633,13 +638,15 @@ fn percent_encoded(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
+    use crate::load::arguments::Arguments;
     use crate::load::event::session_name;
 
     fn target(kind: ServerKind) -> Target {
-        let mut target = Target::new("http://127.0.0.1:1", kind, &[], 0).unwrap();
-        target.token = None;
-        target
+        let common = CommonArgs { kind, ..Arguments::parse_from(["aep-load", "ingest"]).common };
+        Target::new("http://127.0.0.1:1", &common, 0).unwrap()
     }
 
     fn subscription(filters: &[String]) -> Subscription<'_> {

@@ -1,6 +1,7 @@
 //! A connection to the server under test, with or without TLS.
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::path::Path;
 use std::sync::Arc;
 
 use mio::net::TcpStream;
@@ -10,6 +11,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
+use crate::tls_formats::parse_certificates;
+
 /// The TLS configuration and server name for connections to one server.
 #[derive(Debug, Clone)]
 pub(crate) struct TlsClient {
@@ -18,12 +21,11 @@ pub(crate) struct TlsClient {
 }
 
 impl TlsClient {
-    /// Creates a client that trusts the CAs in the file that `AEP_TLS_CA` names, or else the system's.
-    pub(crate) fn new(host: &str) -> Result<Self, String> {
-        let certificates = match std::env::var_os("AEP_TLS_CA").filter(|path| !path.is_empty()) {
-            Some(path) => CertificateDer::pem_file_iter(path)
-                .and_then(Iterator::collect)
-                .map_err(|error| format!("cannot read AEP_TLS_CA: {error}"))?,
+    /// Creates a client that trusts the CAs in `ca_file`, or else the system's.
+    pub(crate) fn new(host: &str, ca_file: Option<&Path>) -> Result<Self, String> {
+        let certificates = match ca_file {
+            Some(path) => read_certificates(path)
+                .map_err(|error| format!("cannot use the CA file (--tls-ca or AEP_TLS_CA): {error}"))?,
             None => rustls_native_certs::load_native_certs().certs,
         };
         let mut roots = RootCertStore::empty();
@@ -42,6 +44,15 @@ impl TlsClient {
         let name = host.to_owned().try_into().map_err(|error| format!("{host}: {error}"))?;
         Ok(Self { config: Arc::new(config), name })
     }
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let file = std::fs::read(path).map_err(|error| error.to_string())?;
+    parse_certificates(&file).or_else(|problem| {
+        // Unlike the relay, aep-load accepts a bundle in which only some sections are usable.
+        let usable: Vec<_> = CertificateDer::pem_slice_iter(&file).map_while(Result::ok).collect();
+        if usable.is_empty() { Err(problem.to_owned()) } else { Ok(usable) }
+    })
 }
 
 /// A socket with optional TLS. As on a plain socket, a short read means that nothing more has arrived. Reading also

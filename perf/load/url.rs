@@ -3,12 +3,34 @@
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
+use aep_relay::base::listen_address::unix_path;
+use aep_relay::ops::relay_url::RelayUrl;
 use ureq::http::Uri;
 
 /// How long one of a host's several addresses may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A URL that ends with one of these routes stands for the relay that serves it.
 const ROUTES: [&str; 3] = ["/events", "/socket", "/stream"];
+
+/// Splits a comma-separated list of URLs. A Unix socket path is never split.
+pub(crate) fn split_list(urls: &str) -> Vec<&str> {
+    if unix_path(urls).is_some() { vec![urls] } else { urls.split(',').map(str::trim).collect() }
+}
+
+/// Returns a URL in the form in which it is shown and compared: with its scheme and port, and without secrets.
+pub(crate) fn canonical_url(url: &str) -> Result<String, String> {
+    if unix_path(url).is_some() {
+        return Ok(url.to_owned());
+    }
+    let ServerUrl { is_secure, host, port, base_path, .. } = ServerUrl::parse(url)?;
+    let scheme = match is_secure {
+        true => "https",
+        false if url.starts_with("nats:") => "nats",
+        false => "http",
+    };
+    let host = if host.contains(':') { format!("[{host}]") } else { host };
+    Ok(format!("{scheme}://{}:{port}{base_path}", host.to_ascii_lowercase()))
+}
 
 /// The URL of a server that listens on TCP.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,9 +46,15 @@ pub(crate) struct ServerUrl {
 }
 
 impl ServerUrl {
+    /// Parses a URL of the relay's client commands, one with the scheme `ws`, `wss` or `nats`, or one without a scheme.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         let invalid = || format!("{url} is not http://HOST[:PORT][/PATH], https://HOST[:PORT][/PATH] or unix:/PATH");
-        let with_scheme = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
+        // An empty URL is probably an unset shell variable, so it must not stand for the default.
+        let with_scheme = match RelayUrl::parse_or("", url) {
+            Ok(url) => url.to_string(),
+            Err(_) if url.contains("://") => url.to_owned(),
+            Err(_) => format!("http://{url}"),
+        };
         let uri: Uri = with_scheme.parse().map_err(|_| invalid())?;
         let (is_secure, default_port) = match uri.scheme_str() {
             Some("http" | "ws") => (false, 80),

@@ -21,7 +21,7 @@ fn the_rate_of_a_server_with_a_fixed_service_time_is_found_within_ten_percent() 
     assert!((45.0..=55.0).contains(&figure(&report, "capacity_events_per_s")), "{stderr}");
     assert_eq!(report["bottleneck"], "server", "{report:#}");
     let steps = report["steps"].as_array().unwrap();
-    assert_eq!(stderr.lines().count(), steps.len(), "each step is shown as it ends: {stderr}");
+    assert_eq!(stderr.lines().skip(1).count(), steps.len(), "each step is shown as it ends: {stderr}");
     // The search can end with a failed attempt to confirm a higher load.
     let last = steps.iter().rfind(|step| step["load"] == report["figures"]["capacity_events_per_s"]).unwrap();
     assert!(last["confirms"] == true && last["miss"].is_null() && figure(&report, "measured_s") >= 8.0, "{report:#}");
@@ -80,8 +80,7 @@ fn a_server_crash_ends_the_search_and_reports_the_load_at_that_time() {
     let mut relay = Relay::start(|options| _ = options.env("AEP_PORT", support::port::free_port()));
     let mut child =
         start(&mut command("capacity --consumers 2 --p99 10s --duration 1s --patience 2s", relay.address()));
-    let mut first_step = String::new();
-    BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut first_step).unwrap();
+    step_lines(&mut child).next().unwrap();
     relay.kill();
     let (status, report, stderr) = parse_output(child.wait_with_output().unwrap());
     assert_eq!(status, Some(2), "{stderr}{report:#}");
@@ -116,7 +115,10 @@ fn a_search_tries_fewer_publishers_after_a_connection_limit_has_refused_them() {
     while !steps.contains("passed with") && stderr.read_line(&mut steps).unwrap() > 0 {}
     child.kill().and_then(|()| child.wait()).unwrap();
     assert!(steps.contains("503") && steps.contains("passed with"), "{steps}");
-    assert!(steps.lines().all(|step| step.contains(" 2 consumers")), "the refusal counted against the load: {steps}");
+    assert!(
+        steps.lines().skip(1).all(|step| step.contains(" 2 consumers")),
+        "the refusal counted against the load: {steps}"
+    );
 }
 
 #[test]
@@ -129,7 +131,7 @@ fn a_step_interrupted_by_a_server_restart_is_repeated() {
     };
     let mut relay = start_relay();
     let mut child = start(&mut command("capacity --consumers 2 --p99 10s --duration 1s --warmup 0s", relay.address()));
-    let mut steps = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut steps = BufReader::new(child.stderr.take().unwrap()).lines().skip(1).map(Result::unwrap);
     steps.next().unwrap();
     relay.kill();
     let failed = steps.find(|step| step.contains("failed")).unwrap();

@@ -11,6 +11,7 @@ mod proxy;
 mod reference;
 mod schedule;
 mod sessions;
+mod settings;
 mod shaping;
 mod sources;
 mod stalled;
@@ -43,7 +44,9 @@ fn aep_load(arguments: &[&str], address: SocketAddr, kind: &str) -> Command {
         // The default duration would end a slow run before it has sent all its events.
         command.args(["--duration", "2m"]);
     }
-    command.env_remove("AEP_TOKEN");
+    for name in ["AEP_TOKEN", "AEP_TOKEN_FILE", "AEP_URL", "AEP_CONFIG"] {
+        command.env_remove(name);
+    }
     command
 }
 
@@ -65,6 +68,11 @@ fn start(command: &mut Command) -> Child {
 #[track_caller]
 fn figure(report: &Value, name: &str) -> f64 {
     report["figures"][name].as_f64().unwrap_or_else(|| panic!("no {name} in {report:#}"))
+}
+
+/// Returns the lines in which a running search shows its steps. They follow the line that shows the target.
+fn step_lines(child: &mut Child) -> impl Iterator<Item = String> {
+    BufReader::new(child.stderr.as_mut().unwrap()).lines().skip(1).map(Result::unwrap)
 }
 
 /// Runs it; its status, figures and stderr.
@@ -140,7 +148,10 @@ fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
         command.args("fanout --consumers 4 --binding mix --events 600 --batch 300 --patience 20s --json".split(' '));
         command.args(["--publish", publishing, "--target", &format!("{scheme}://{}", relay.address())]);
         let (_, _, stderr) = run(command.env_remove("AEP_TOKEN").env_remove("AEP_TLS_CA"));
-        assert!(stderr.contains("invalid peer certificate"), "{stderr}");
+        assert!(
+            stderr.contains("cannot verify the TLS certificate of https://") && stderr.contains("--tls-ca"),
+            "{stderr}"
+        );
         let (status, report, stderr) = run(command.env("AEP_TLS_CA", Certificate::ca_path()));
         assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &2400.into()), "{stderr}");
     }

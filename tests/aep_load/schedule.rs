@@ -88,6 +88,16 @@ fn calls_that_are_due_while_the_device_relay_is_frozen_are_reported_as_not_sent(
 }
 
 #[test]
+fn an_idle_relay_behind_a_slow_proxy_is_not_named_as_the_limit() {
+    let relay = Relay::start_default();
+    let shape = ShapingOptions { service_time: Duration::from_millis(900), ..ShapingOptions::default() };
+    let scenario = format!("fanout --consumers 1 --rate 1 --events 3 --p99 800ms --pid {}", relay.pid());
+    let (status, report, stderr) = run(&mut command(&scenario, shaping::start(relay.address(), shape)));
+    assert_eq!((status, &report["bottleneck"]), (Some(3), &"unknown".into()), "{stderr}{report:#}");
+    assert!(report["notes"].to_string().contains("does not know"), "{report:#}");
+}
+
+#[test]
 fn a_frozen_generator_does_not_blame_the_relay() {
     let relay = Relay::start_default();
     let child = start(&mut command("fanout --consumers 2 --rate 50 --duration 4s --p99 1s", relay.address()));
@@ -129,7 +139,7 @@ fn one_publisher_behind_a_serial_proxy_is_the_limit_and_capacity_adds_more() {
 
     let search = "capacity --consumers 1 --rate 40 --p99 1s --duration 1s --warmup 0s --time-limit 5m";
     let mut child = start(&mut command(search, proxy));
-    let steps: Vec<_> = BufReader::new(child.stderr.as_mut().unwrap()).lines().take(2).map(Result::unwrap).collect();
+    let steps: Vec<_> = step_lines(&mut child).take(2).collect();
     child.kill().and_then(|()| child.wait()).unwrap();
     assert!(steps[0].contains("failed") && steps[1].contains("passed with"), "{steps:?}");
 }

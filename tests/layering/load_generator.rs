@@ -4,10 +4,10 @@ use crate::sources::{Source, assert_no_violations, load_generator_sources};
 
 /// The modules of each layer, from the bottom up. A module may import only from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["decode", "failure", "interrupt", "process_stats", "progress", "transport", "units", "url"],
+    &["decode", "failure", "interrupt", "process_stats", "progress", "transport", "units", "url", "values"],
     &["event", "output", "source_addresses"],
     &["arguments", "delivery_check", "run_state"],
-    &["target"],
+    &["client_settings", "target"],
     &["network_probe"],
     &["schedule"],
     &["phase_stats"],

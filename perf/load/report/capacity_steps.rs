@@ -44,7 +44,7 @@ impl SearchStep {
             Verdict::Incomplete(why) => Some(why),
             Verdict::Faulty | Verdict::TooSlow => Some(report.verdict_text().1),
         };
-        let bottleneck = miss.as_ref().map(|_| report.bottleneck.as_ref().map_or(Bottleneck::Server, |found| found.0));
+        let bottleneck = miss.as_ref().map(|_| report.bottleneck.as_ref().map_or(Bottleneck::Unknown, |found| found.0));
         Self { load, publishers, confirms, p50_us: percentile(50.0), p99_us: percentile(99.0), miss, bottleneck }
     }
 

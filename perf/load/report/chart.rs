@@ -2,8 +2,6 @@
 //!
 //! The percentile axis is logarithmic, with one "nine" per step: 90, 99, 99.9 %.
 
-use std::collections::BTreeMap;
-
 use hdrhistogram::Histogram;
 use plotters::coord::Shift;
 use plotters::prelude::*;
@@ -158,20 +156,20 @@ pub(super) fn plot_latency_by_second(title: &str, seconds: &[SecondStats]) -> Op
     Some(Chart { svg, legend: vec![(MAIN, "p99".into()), (BASELINE, "p50".into())] })
 }
 
-/// Plots the p50 and the p99 of each load that a search has tried, from its latest run.
+/// Plots the p50 and the p99 of each step of a search as points. A search goes back and forth, so no line joins them.
 pub(super) fn plot_latency_by_step(title: &str, search: &SearchSteps) -> Option<Chart> {
-    let latest: BTreeMap<u32, _> = search.steps.iter().map(|step| (step.load, step)).collect();
-    let points = |of: fn(&SearchStep) -> Option<f64>| -> Vec<Point> {
-        let point = |step: &SearchStep| {
-            Some(Point { load: step.load.into(), micros: of(step)?, is_hollow: step.miss.is_some() })
-        };
-        latest.values().filter_map(|step| point(step)).collect()
+    let points = |colour: RGBColor, of: fn(&SearchStep) -> Option<f64>| {
+        search.steps.iter().filter_map(move |step| {
+            Some((colour, vec![Point { load: step.load.into(), micros: of(step)?, is_hollow: step.miss.is_some() }]))
+        })
     };
-    let lines = [(BASELINE, points(|step| step.p50_us)), (MAIN, points(|step| step.p99_us))];
-    lines[1].1.first()?;
+    let series: Vec<_> = points(BASELINE, |step| step.p50_us).chain(points(MAIN, |step| step.p99_us)).collect();
+    if series.is_empty() {
+        return None;
+    }
     let limit = Some(search.p99.as_secs_f64() * 1e6);
-    let svg = draw(title, |area| draw_latency_by_load(&area, search.unit, &lines, limit))?;
-    Some(Chart { svg, legend: vec![(MAIN, "p99; a ring marks a load that failed".into()), (BASELINE, "p50".into())] })
+    let svg = draw(title, |area| draw_latency_by_load(&area, search.unit, &series, limit))?;
+    Some(Chart { svg, legend: vec![(MAIN, "p99; a ring marks a step that failed".into()), (BASELINE, "p50".into())] })
 }
 
 /// Returns the labelled and the minor grid lines of a percentile axis of `end` nines. Axis values are 1 / (1 −

@@ -40,6 +40,7 @@ impl Report {
             SecondStats::HEADINGS,
             self.per_second_stats().iter().map(SecondStats::table_cells),
         );
+        let target: String = self.target.iter().map(|urls| format!("Target: {}<br>", escape_html(urls))).collect();
         let rows: String = self.figures.iter().map(render_row).collect();
         format!(
             "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
@@ -48,7 +49,7 @@ impl Report {
              <h1>aep-load {scenario}</h1>\n\
              <p class=\"verdict {class}\"><strong>{word}</strong> <span>{why}</span></p>\n\
              <dl class=\"tiles\">\n{tiles}</dl>\n{ratios}\
-             <p class=\"about\"><code>aep-load {arguments}</code><br>{date}, aep-load {VERSION}, {machine}</p>\n\
+             <p class=\"about\">{target}<code>aep-load {arguments}</code><br>{date}, aep-load {VERSION}, {machine}</p>\n\
              </header>\n{notes}<main>\n{charts}</main>\n\
              {steps}<h2>All results</h2>\n<table>\n{rows}</table>\n{seconds}</body></html>\n",
             scenario = escape_html(self.scenario),

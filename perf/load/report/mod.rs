@@ -44,6 +44,8 @@ pub(crate) struct Report {
     pub(crate) scenario: &'static str,
     /// The command-line arguments.
     pub(crate) parameters: Vec<String>,
+    /// The URLs of the servers, unless the report merges logs.
+    pub(crate) target: Option<String>,
     /// In output order.
     figures: Vec<Figure>,
     /// Warnings and caveats.
@@ -87,6 +89,7 @@ impl Report {
         Self {
             scenario,
             parameters: std::env::args().skip(1).collect(),
+            target: None,
             figures: Vec::new(),
             notes: Vec::new(),
             sound: true,
@@ -418,6 +421,7 @@ impl Report {
     fn to_text(&self) -> String {
         let width = self.figures.iter().map(|figure| figure.label().len()).max().unwrap_or(0);
         let mut text = format!("aep-load {}\n", self.parameters.join(" "));
+        text.extend(self.target.iter().map(|target| format!("Target: {target}\n")));
         for figure in &self.figures {
             let (value, unit) = figure.display_value_and_unit();
             let range = figure.format_range();
@@ -436,7 +440,10 @@ impl Report {
 
     /// Returns the notes, and last the bottleneck.
     fn notes_and_bottleneck(&self) -> impl Iterator<Item = String> {
-        let bottleneck = self.bottleneck.iter().map(|(part, why)| format!("the {} was the limit: {why}", part.name()));
+        let bottleneck = self.bottleneck.iter().map(|(part, why)| match part {
+            Bottleneck::Unknown => format!("aep-load does not know what the limit was: {why}"),
+            _ => format!("the {} was the limit: {why}", part.name()),
+        });
         self.notes.iter().cloned().chain(bottleneck)
     }
 
@@ -445,6 +452,7 @@ impl Report {
         json!({
             "scenario": self.scenario,
             "arguments": self.parameters,
+            "target": self.target,
             "date": self.date,
             "version": VERSION,
             "machine": self.machine,

@@ -238,9 +238,8 @@ impl CapacitySearch<'_> {
 
     /// Waits for at most `--patience`, and returns whether the server answers again.
     fn await_recovery(&mut self) -> bool {
-        let CommonArgs { target, kind, source, patience, .. } = self.common;
         let began = Instant::now();
-        let target = Target::parse_list(target, *kind, source);
+        let target = Target::parse_list(self.common);
         let answers =
             |server: &Target| server.preflight().map_or_else(|failure| is_generator_failure(&failure), |()| true);
         while !self.is_server_gone {
@@ -248,7 +247,7 @@ impl CapacitySearch<'_> {
             if target.as_ref().is_ok_and(|target| target.servers().all(answers)) {
                 return true;
             }
-            self.is_server_gone = began.elapsed() > *patience || self.common.is_interrupted();
+            self.is_server_gone = began.elapsed() > self.common.patience || self.common.is_interrupted();
         }
         false
     }
@@ -319,8 +318,13 @@ impl CapacitySearch<'_> {
 fn failure_report(failure: &Failure) -> Report {
     let mut report = Report::new("fanout");
     report.incomplete = Some(failure.to_string());
-    report.bottleneck =
-        is_generator_failure(failure).then(|| (Bottleneck::Generator, "aep-load could not produce this load".into()));
+    report.bottleneck = if is_generator_failure(failure) {
+        Some((Bottleneck::Generator, "aep-load could not produce this load".into()))
+    } else if failure.is_overload() || matches!(failure, Failure::Stuck(_)) {
+        Some((Bottleneck::Server, "it, or a proxy in front of it, refused this load or stopped answering".into()))
+    } else {
+        None
+    };
     report
 }
 

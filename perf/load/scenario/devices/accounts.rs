@@ -30,7 +30,7 @@ pub(super) fn create_accounts(common: &CommonArgs, arguments: &DeviceArgs, run: 
     let each = u64::from(arguments.desktops + arguments.phones);
     let account = |number: u32| {
         let first = u64::from(number) * each;
-        let mut target = Target::new(&common.target, common.kind, &common.source, first as usize)?;
+        let mut target = Target::new(common.target(), common, first as usize)?;
         if is_relay {
             let name = format!("load-{run:08x}-{number}");
             run_relay_cli(arguments, &["account", "add", &name])?;

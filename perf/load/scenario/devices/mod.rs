@@ -47,7 +47,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     report.add_memory_per_connection(before, memory(), arguments.connection_count());
     let slowest = fleet.fewest_updates_received() as f64 / span.seconds;
     fleet.finish()?;
-    span.schedule = schedule_stats(&fleet, span.runnable);
+    span.schedule = schedule_stats(&fleet, &span);
     let mut wrong = 0;
     if fleet.is_interrupted() {
         report.incomplete = Some("interrupted".into());
@@ -76,7 +76,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
 }
 
 /// Returns how well the run kept to its schedule, if calls or events had a rate.
-fn schedule_stats(fleet: &DeviceFleet<'_>, runnable: f64) -> Option<ScheduleStats> {
+fn schedule_stats(fleet: &DeviceFleet<'_>, span: &PhaseStats) -> Option<ScheduleStats> {
     let has_rate =
         [fleet.arguments.calls, fleet.arguments.events].iter().any(|it| matches!(it, Frequency::PerSecond(_)));
     let period = fleet.call_period();
@@ -92,7 +92,10 @@ fn schedule_stats(fleet: &DeviceFleet<'_>, runnable: f64) -> Option<ScheduleStat
         is_stalled: fleet.seen.tally.lost > 0,
         is_interrupted: fleet.is_interrupted(),
         send_delay: p99(&fleet.seen.send_delay),
-        runnable,
+        runnable: span.runnable,
+        server_runnable: span.server_runnable,
+        // A call's time includes the work of the generator's desktop, so it says nothing about the server.
+        response_time: Duration::ZERO,
         round_trip: fleet.seen.round_trip.unwrap_or_default(),
         congestion: Congestion::default(),
     })
@@ -109,6 +112,7 @@ fn measure_phase<'a>(
     };
     let began = Instant::now();
     let (server, own) = cpu();
+    let server_threads = process_stats::thread_times(&common.pid);
     let sent = fleet.seen.sent;
     let delivered = fleet.seen.tally.delivered;
     fleet.timeline = Some(TimelineSampler::new(&common.pid, began, sent, delivered, server.unwrap_or_default()));
@@ -125,6 +129,7 @@ fn measure_phase<'a>(
         sent: fleet.seen.sent - sent,
         delivered: fleet.seen.tally.delivered - delivered,
         server_cpu: server_now.zip(server).map(|(now, before)| now.saturating_sub(before)),
+        server_runnable: process_stats::runnable_share(&common.pid, &server_threads, seconds),
         busiest_thread: busy,
         generator: busy / cpu_count() as f64,
         ..PhaseStats::default()

@@ -1,0 +1,127 @@
+//! Applies the variables of the relay's client commands: the token, the CA file and the relay that they are meant for.
+//!
+//! `AEP_URL` never selects the target, because it may name a production relay. An unreadable `AEP_TOKEN_FILE` causes
+//! only a warning, because it may be meant for another program.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use aep_relay::ops::auth::Token;
+
+use super::arguments::{CommonArgs, ServerKind};
+use super::failure::Failure;
+use super::url::{canonical_url, split_list};
+use crate::base::text;
+
+const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// Looks up an environment variable.
+type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
+
+/// The target of a run, as it is shown to the user.
+#[derive(Debug)]
+pub(crate) struct TargetSummary {
+    pub(crate) urls: String,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Sets the token and the CA file of `common`.
+pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Result<TargetSummary, Failure> {
+    let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
+    let targets: Result<Vec<String>, String> = split_list(common.target()).into_iter().map(canonical_url).collect();
+    let targets = targets.map_err(|error| Failure::Usage(format!("--target: {error}")))?;
+    let urls = targets.join(",");
+    let other_relay = variable("AEP_URL").and_then(|url| relay_outside(&targets, &url.to_string_lossy()));
+    let is_default = common.given_target.is_none();
+    let mut warnings = Vec::new();
+    if is_default && let Some(other) = &other_relay {
+        warnings.push(format!(
+            "AEP_URL names {other}, but the load goes to the default target {urls}, without the token from the \
+             environment; choose the relay with --target"
+        ));
+    } else if is_default && variable("AEP_URL").is_none() && variable("AEP_CONFIG").is_some() {
+        warnings.push(format!("AEP_CONFIG is not read, so the load goes to {urls}; choose the relay with --target"));
+    }
+    let is_relay = matches!(common.kind, ServerKind::Aep | ServerKind::Reference);
+    if let Some(path) = &common.token_file {
+        common.token = Some(read_token(path).map_err(|error| Failure::Usage(format!("--token-file: {error}")))?);
+    } else if let Some(token) = variable("AEP_TOKEN").filter(|_| other_relay.is_none() || !is_default) {
+        common.token = token.to_str().map(|token| text::trim(token).to_owned());
+    } else if let Some(path) = variable("AEP_TOKEN_FILE").filter(|_| other_relay.is_none() && is_relay) {
+        match read_token(Path::new(&path)) {
+            Ok(token) => common.token = Some(token),
+            Err(error) => warnings.push(format!("no token is sent, because AEP_TOKEN_FILE is unusable: {error}")),
+        }
+    }
+    common.tls_ca = common.tls_ca.take().or_else(|| variable("AEP_TLS_CA").map(PathBuf::from));
+    Ok(TargetSummary { urls, warnings })
+}
+
+/// Describes the relay at `url`, unless it is one of the `targets`, which are canonical URLs.
+fn relay_outside(targets: &[String], url: &str) -> Option<String> {
+    let Ok(url) = canonical_url(text::trim(url)) else { return Some("an invalid URL".into()) };
+    let numeric = |url: &str| url.replacen("://localhost:", "://127.0.0.1:", 1);
+    targets.iter().all(|target| numeric(target) != numeric(&url)).then_some(url)
+}
+
+/// Reads a token file. Errors omit the path, which may be a token that was set by mistake.
+fn read_token(path: &Path) -> Result<String, String> {
+    let content = File::open(path).and_then(|file| text::read(file, TOKEN_FILE_BYTES_MAX));
+    let content = content.map_err(|error| error.to_string())?;
+    let token = text::trim(&content);
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(format!("the file must hold {}", Token::ACCEPTED));
+    }
+    Ok(token.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use aep_relay::ops::relay_url::RelayUrl;
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::load::arguments::Arguments;
+
+    /// Returns the target, the token and the warnings, without connecting.
+    fn outcome(flags: &[&str], variables: &[(&str, &str)]) -> (String, Option<String>, String) {
+        let mut common = Arguments::parse_from([&["aep-load", "ingest"], flags].concat()).common;
+        let environment = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| value.into());
+        let summary = apply(&mut common, &environment).unwrap();
+        (summary.urls, common.token, summary.warnings.concat())
+    }
+
+    #[test]
+    fn another_relay_in_the_environment_gets_a_warning_and_keeps_its_token() {
+        for url in ["https://relay.example", "http://127.0.0.1:8788", "unix:/run/relay", "http://ann:secret@h"] {
+            let (target, token, warning) = outcome(&[], &[("AEP_URL", url), ("AEP_TOKEN", "t")]);
+            assert_eq!((target.as_str(), token), (RelayUrl::DEFAULT, None), "{url}");
+            assert!(warning.starts_with("AEP_URL names") && !warning.contains("secret"), "{warning}");
+        }
+    }
+
+    #[test]
+    fn other_spellings_of_the_default_target_get_no_warning() {
+        for url in ["", RelayUrl::DEFAULT, " http://localhost:8787/\n", "127.0.0.1:8787", "ws://LOCALHOST:8787/socket"]
+        {
+            let expected = (RelayUrl::DEFAULT.into(), Some("t".into()), String::new());
+            assert_eq!(outcome(&[], &[("AEP_URL", url), ("AEP_TOKEN", "t")]), expected, "{url}");
+        }
+    }
+
+    #[test]
+    fn unusable_settings_only_cause_a_warning() {
+        for name in ["AEP_TOKEN_FILE", "AEP_CONFIG"] {
+            assert!(outcome(&[], &[(name, "/missing")]).2.contains(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn an_explicit_target_gets_the_token_variable_whatever_else_is_set() {
+        for name in ["AEP_URL", "AEP_TOKEN_FILE", "AEP_CONFIG", "AEP_TLS_CA"] {
+            let expected = ("http://h:1".into(), Some("a b".into()), String::new());
+            assert_eq!(outcome(&["--target", "h:1"], &[(name, "/missing"), ("AEP_TOKEN", "a b")]), expected, "{name}");
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The settings and values that `aep-load` shares with the relay's client commands.
+
+use super::*;
+
+#[test]
+fn the_target_is_shown_before_the_run_and_in_every_report() {
+    let relay = Relay::start_default();
+    let url = format!("http://{}", relay.address());
+    let scenario = "fanout --consumers 1 --events 2 --size 4KiB";
+    let (status, report, stderr) = run(&mut command(scenario, relay.address()));
+    assert_eq!((status, stderr), (Some(0), format!("aep-load: the target is {url}\n")));
+    assert_eq!(report["target"], url);
+    assert_eq!(figure(&report, "mean_event_bytes"), 4096.0);
+    for output in text_and_html_reports(&scenario.split(' ').collect::<Vec<_>>(), &relay) {
+        assert!(output.contains(&format!("Target: {url}")), "{output}");
+    }
+}
+
+#[test]
+fn a_token_file_is_used_only_for_the_relay_that_it_is_meant_for() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let other = Relay::start_default();
+    let directory = support::scratch_directory("load-token");
+    let token = directory.join("token").display().to_string();
+    std::fs::write(&token, "\u{feff}sesame\r\n").unwrap();
+    let [own_url, other_url] = [&relay, &other].map(|relay| format!("http://{}", relay.address()));
+    let flag = format!("--token-file {token}");
+    for (flags, variables, is_sent) in [
+        ("", vec![("AEP_TOKEN_FILE", &token)], true),
+        ("", vec![("AEP_TOKEN_FILE", &token), ("AEP_URL", &own_url)], true),
+        ("", vec![("AEP_TOKEN_FILE", &token), ("AEP_URL", &other_url)], false),
+        (&flag, vec![("AEP_URL", &other_url)], true),
+    ] {
+        let mut load = command(&format!("ingest --events 1 {flags}"), relay.address());
+        let (status, _, stderr) = run(load.envs(variables.clone()));
+        assert_eq!(status, Some(if is_sent { 0 } else { 2 }), "{variables:?}: {stderr}");
+        assert_eq!(stderr.contains("requires a token"), !is_sent, "{variables:?}: {stderr}");
+    }
+    assert_eq!(other.metric("events_in", ""), 0);
+    std::fs::remove_dir_all(directory).unwrap();
+}
