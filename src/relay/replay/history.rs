@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use super::page_writer::ReplayPageWriter;
+use super::router::CacheGuard;
 use super::store::{
     ANY_TIME, EventSelection, EventStore, KeyRange, MatchSummary, ScanItem, SessionBatch, SessionRequirement,
     StoreResult,
@@ -28,6 +29,7 @@ const SESSION_COST: usize = 16;
 pub(super) fn continue_query(
     store: &dyn EventStore,
     work: &mut ReplayPageWriter<'_>,
+    guard: &mut CacheGuard<'_>,
     selection: EventSelection<'_>,
     query: &mut HistoryQuery,
 ) -> StoreResult<()> {
@@ -38,7 +40,7 @@ pub(super) fn continue_query(
         // No store holds the open questions.
         HistoryTarget::Nothing | HistoryTarget::Questions(_) => true,
         HistoryTarget::Sessions(listing) => reading.list_sessions(listing)?,
-        HistoryTarget::Events(listing) => reading.list_events(listing)?,
+        HistoryTarget::Events(listing) => reading.list_events(guard, listing)?,
     };
     Ok(())
 }
@@ -141,7 +143,7 @@ impl HistoryReader<'_, '_> {
     }
 
     /// Continues a page of one session's events. Returns whether it is finished.
-    fn list_events(&mut self, listing: &mut EventListing) -> StoreResult<bool> {
+    fn list_events(&mut self, guard: &mut CacheGuard<'_>, listing: &mut EventListing) -> StoreResult<bool> {
         let store = self.store;
         let selection = self.selection;
         let name = Arc::clone(&listing.session);
@@ -150,7 +152,7 @@ impl HistoryReader<'_, '_> {
             && (store.session_metadata(&name)?.is_none() || self.is_named_by_grants(listing, &Marks::default()));
         let need =
             if needs_only_position { SessionRequirement::HighestPosition } else { SessionRequirement::Events(None) };
-        let Some(marks) = store.open_session(&name, need)?.map(|facts| facts.marks) else { return Ok(true) };
+        let Some(marks) = guard.open_session(store, &name, need)?.map(|facts| facts.marks) else { return Ok(true) };
         if self.limit > 0 {
             let is_at_start =
                 store.scan_by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {

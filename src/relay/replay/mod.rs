@@ -33,6 +33,7 @@ use crate::relay::mail::read_progress::{ArrivalRound, GapNoticeMode, PageSource,
 use crate::relay::mail::replay_page::{Page, PageItem, PageRequest, PageRequester};
 use crate::relay::shared::Shared;
 use page_writer::ReplayPageWriter;
+use router::CacheGuard;
 use store::{ANY_TIME, EventSelection, EventStore, ReadScope, StoreResult};
 
 /// What it means if a store lacks an event.
@@ -72,7 +73,11 @@ pub(crate) fn read_archive(
     parser: &mut Parser,
     request: PageRequest,
 ) -> ReadOutcome {
-    PageReader { store, role: StoreRole::Archive, shared, owner, newest: 0 }.read(parser, request)
+    PageReader { store, role: StoreRole::Archive, shared, owner, newest: 0 }.read(
+        parser,
+        &mut CacheGuard::disabled(),
+        request,
+    )
 }
 
 #[derive(Clone, Copy)]
@@ -86,10 +91,10 @@ struct PageReader<'a> {
 }
 
 impl PageReader<'_> {
-    fn read(self, parser: &mut Parser, request: PageRequest) -> ReadOutcome {
+    fn read(self, parser: &mut Parser, guard: &mut CacheGuard<'_>, request: PageRequest) -> ReadOutcome {
         let PageRequest { requester, filter, mut progress, memory } = request;
         let mut writer = ReplayPageWriter::new(parser, &filter, progress.notices, memory, self.shared);
-        let end = self.fill_page(&mut writer, &mut progress);
+        let end = self.fill_page(&mut writer, guard, &mut progress);
         let (memory, scanned) = writer.finish();
         let next = match end {
             Ok(PhaseStep::Continue | PhaseStep::EndPage) => Some(progress),
@@ -101,11 +106,16 @@ impl PageReader<'_> {
     }
 
     /// Reads until the page ends or the last phase is finished.
-    fn fill_page(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
+    fn fill_page(
+        self,
+        writer: &mut ReplayPageWriter<'_>,
+        guard: &mut CacheGuard<'_>,
+        progress: &mut ReadProgress,
+    ) -> StoreResult<PhaseStep> {
         // After a round of several pages, the fan-out gives the other owners a turn.
         let yields = progress.notices == GapNoticeMode::ForCursor && !progress.is_between_rounds();
         loop {
-            let mut step = self.step_phase(writer, progress)?;
+            let mut step = self.step_phase(writer, guard, progress)?;
             if step == PhaseStep::Finished {
                 if progress.notices == GapNoticeMode::ForCursor {
                     writer.push(PageItem::Covered(progress.until));
@@ -122,12 +132,19 @@ impl PageReader<'_> {
         }
     }
 
-    fn step_phase(self, writer: &mut ReplayPageWriter<'_>, progress: &mut ReadProgress) -> StoreResult<PhaseStep> {
+    fn step_phase(
+        self,
+        writer: &mut ReplayPageWriter<'_>,
+        guard: &mut CacheGuard<'_>,
+        progress: &mut ReadProgress,
+    ) -> StoreResult<PhaseStep> {
         let ReadProgress { phase, until, joint, source, .. } = progress;
         let scope = joint.as_ref().map_or(ReadScope::Owner(self.owner, *until), |range| ReadScope::Joint(&range.until));
         let selection = EventSelection { filter: writer.filter(), owners: &self.shared.owners, scope, times: ANY_TIME };
         match phase {
-            ReplayPhase::Positions { asked, at } => self.read_requested_session(writer, &selection, asked, at, source),
+            ReplayPhase::Positions { asked, at } => {
+                self.read_requested_session(writer, guard, &selection, asked, at, source)
+            }
             ReplayPhase::Sessions(walk) if !self.can_scan_by_recency(&selection) => {
                 // A walk that has begun would skip sessions, and a change of order would repeat some.
                 if walk.owners.iter().any(|own| own.walk.rank > 0) {
@@ -136,7 +153,7 @@ impl PageReader<'_> {
                 *phase = ReplayPhase::Arrivals(Box::default());
                 Ok(PhaseStep::Continue)
             }
-            ReplayPhase::Sessions(walk) => self.read_sessions(writer, selection, walk),
+            ReplayPhase::Sessions(walk) => self.read_sessions(writer, guard, selection, walk),
             ReplayPhase::Arrivals(round) => {
                 if self.needs_sorting(&selection, round)? {
                     *phase = ReplayPhase::Sessions(Box::default());
@@ -146,7 +163,7 @@ impl PageReader<'_> {
             }
             // The page carries the query back, finished or not.
             ReplayPhase::History(query) => {
-                history::continue_query(self.store, writer, selection, query).map(|()| PhaseStep::EndPage)
+                history::continue_query(self.store, writer, guard, selection, query).map(|()| PhaseStep::EndPage)
             }
         }
     }

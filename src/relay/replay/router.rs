@@ -1,10 +1,10 @@
 //! Chooses the store for each page. With an archive, memory is a cache: it serves only what it certainly has in full.
 
-use std::cell::Cell;
-
 use super::gap::{LossCheck, ReadWatermarks};
 use super::memory::{MemoryStore, session_metadata_from_entry};
-use super::store::{ANY_TIME, EventSelection, ReadScope, SessionRequirement};
+use super::store::{
+    ANY_TIME, EventSelection, EventStore, ReadScope, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
+};
 use super::{PageReader, ReadOutcome, StoreRole};
 use crate::engine::service::CoreId;
 use crate::relay::buffer::SessionBuffer;
@@ -23,6 +23,42 @@ enum CacheState {
     /// Its marks show no loss, but it may have had the session before and forgotten it.
     Unconfirmed,
     Incomplete,
+}
+
+/// Opens the sessions of one page. If the store is a cache, it refuses those that memory may not have in full.
+pub(super) struct CacheGuard<'a> {
+    /// `None` if the store is not a cache.
+    cache: Option<PageRouter<'a>>,
+    /// The source of the next session. A request's source applies only to the first session of its page.
+    source: PageSource,
+    /// What memory has of the session that was refused.
+    refused: Option<CachedSession>,
+}
+
+impl CacheGuard<'_> {
+    /// A guard that refuses no session.
+    pub(super) const fn disabled() -> Self {
+        Self { cache: None, source: PageSource::Any, refused: None }
+    }
+
+    pub(super) fn open_session(
+        &mut self,
+        store: &dyn EventStore,
+        name: &str,
+        need: SessionRequirement,
+    ) -> StoreResult<Option<SessionMetadata>> {
+        let source = std::mem::replace(&mut self.source, PageSource::Any);
+        if let Some(cache) = self.cache
+            && source != PageSource::Memory
+        {
+            let state = cache.cache_state(name, need, source);
+            if state != CacheState::Complete {
+                self.refused = cache.describe_cached_session(name, state);
+                return Err(StoreUnavailable);
+            }
+        }
+        store.open_session(name, need)
+    }
 }
 
 /// One owner's view of the stores.
@@ -50,28 +86,15 @@ impl PageRouter<'_> {
             _ if is_joint || source == PageSource::Archive => return (ReadOutcome::Missed(request), None),
             _ => StoreRole::Cache,
         };
-        // The source applies only to the first session of the page.
-        let source = Cell::new(source);
-        let cached = Cell::new(None);
-        let may_serve = |name: &str, need| {
-            let source = source.replace(PageSource::Any);
-            if role == StoreRole::Only || source == PageSource::Memory {
-                return true;
-            }
-            let state = self.cache_state(name, need, source);
-            if state != CacheState::Complete {
-                cached.set(self.describe_cached_session(name, state));
-            }
-            state == CacheState::Complete
-        };
+        let mut guard = CacheGuard { cache: (role == StoreRole::Cache).then_some(self), source, refused: None };
         let replaces_live = progress.notices != GapNoticeMode::ForCursor;
-        let store = MemoryStore { directory: self.directory, replaces_live, may_serve: &may_serve };
+        let store = MemoryStore { directory: self.directory, replaces_live };
         let Self { shared, owner, newest, .. } = self;
-        let mut outcome = PageReader { store: &store, role, shared, owner, newest }.read(parser, request);
+        let mut outcome = PageReader { store: &store, role, shared, owner, newest }.read(parser, &mut guard, request);
         if let ReadOutcome::Missed(request) = &mut outcome {
             request.progress.source = PageSource::Archive;
         }
-        (outcome, cached.get())
+        (outcome, guard.refused)
     }
 
     fn cache_state(self, name: &str, need: SessionRequirement, source: PageSource) -> CacheState {
@@ -129,7 +152,7 @@ impl PageRouter<'_> {
         if directory.newest_arrival() <= lowest {
             return Some(PageItem::Covered(self.newest));
         }
-        let store = MemoryStore { directory, replaces_live: false, may_serve: &|_, _| true };
+        let store = MemoryStore { directory, replaces_live: false };
         let selection =
             EventSelection { filter, owners, scope: ReadScope::Owner(self.owner, self.newest), times: ANY_TIME };
         let floor = ReadWatermarks { owners, lowest, by_owner: None, point: Some(point) };

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::page_writer::{ReplayPageWriter, next_position};
+use super::router::CacheGuard;
 use super::store::{
     EventSelection, KeyRange, ReadScope, RecencyScanStep, ScanItem, SessionRequirement, StoreResult, StoreUnavailable,
 };
@@ -25,6 +26,7 @@ impl PageReader<'_> {
     pub(super) fn read_requested_session(
         self,
         writer: &mut ReplayPageWriter<'_>,
+        guard: &mut CacheGuard<'_>,
         selection: &EventSelection<'_>,
         asked: &mut VecDeque<ResumePosition>,
         at: &mut Option<SessionProgress>,
@@ -32,7 +34,7 @@ impl PageReader<'_> {
     ) -> StoreResult<PhaseStep> {
         if let Some(first) = asked.front() {
             let role = if *source == PageSource::Memory { StoreRole::Only } else { self.role };
-            if !(Self { role, ..self }).read_session(writer, selection, first, at)? {
+            if !(Self { role, ..self }).read_session(writer, guard, selection, first, at)? {
                 return Ok(PhaseStep::EndPage);
             }
             asked.pop_front();
@@ -47,6 +49,7 @@ impl PageReader<'_> {
     pub(super) fn read_sessions(
         self,
         writer: &mut ReplayPageWriter<'_>,
+        guard: &mut CacheGuard<'_>,
         mut selection: EventSelection<'_>,
         SessionScan { owners, at }: &mut SessionScan,
     ) -> StoreResult<PhaseStep> {
@@ -63,13 +66,19 @@ impl PageReader<'_> {
             return Ok(PhaseStep::EndPage);
         };
         if let Some((_, name)) = &own.next {
-            if !self.read_session(writer, &selection, &ResumePosition { session: name.clone(), position: None }, at)? {
+            if !self.read_session(
+                writer,
+                guard,
+                &selection,
+                &ResumePosition { session: name.clone(), position: None },
+                at,
+            )? {
                 return Ok(PhaseStep::EndPage);
             }
             own.next = None;
             *at = None;
         }
-        match self.next_session(&mut own.walk, &selection)? {
+        match self.next_session(guard, &mut own.walk, &selection)? {
             RecencyScanStep::Paused => return Ok(PhaseStep::EndPage),
             RecencyScanStep::End => drop(owners.pop()),
             RecencyScanStep::Session((rank, name)) => {
@@ -87,14 +96,20 @@ impl PageReader<'_> {
         self.store.can_list_all_sessions() || selection.named_sessions(LOOKED_UP_SESSIONS_MAX).is_some()
     }
 
-    fn next_session(self, walk: &mut RecencyScan, selection: &EventSelection<'_>) -> StoreResult<RecencyScanStep> {
+    fn next_session(
+        self,
+        guard: &mut CacheGuard<'_>,
+        walk: &mut RecencyScan,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<RecencyScanStep> {
         let Some(names) = selection.named_sessions(LOOKED_UP_SESSIONS_MAX) else {
             return self.store.next_oldest_session(walk, selection);
         };
         if walk.rank == 0 {
             walk.queue.clear();
             for name in names {
-                let rank = self.store.open_session(name, SessionRequirement::Rank)?.map_or(0, |facts| facts.rank);
+                let rank =
+                    guard.open_session(self.store, name, SessionRequirement::Rank)?.map_or(0, |facts| facts.rank);
                 walk.queue.push((rank, name.clone()));
             }
             walk.queue.sort_unstable_by(|one, other| other.cmp(one));
@@ -107,6 +122,7 @@ impl PageReader<'_> {
     fn read_session(
         self,
         writer: &mut ReplayPageWriter<'_>,
+        guard: &mut CacheGuard<'_>,
         selection: &EventSelection<'_>,
         asked: &ResumePosition,
         at: &mut Option<SessionProgress>,
@@ -115,7 +131,7 @@ impl PageReader<'_> {
         let from = asked.position;
         let last = at.and_then(|at| at.last);
         let reached = last.and_then(Key::placement).or(from);
-        let facts = self.store.open_session(name, SessionRequirement::Events(reached))?;
+        let facts = guard.open_session(self.store, name, SessionRequirement::Events(reached))?;
         let seen = asked.last_seen_position().filter(|_| at.is_none());
         let has_gap = match seen {
             Some(seen) => gap::has_gap_after_position(self.store, selection, (name, facts.as_ref()), seen)?,

@@ -205,7 +205,8 @@ pub(crate) trait EventStore {
     /// Returns what is known of a session without reading its events. It may be called from within a visitor.
     fn session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>>;
 
-    /// Returns a session's facts once the store is certain that it can supply what is needed.
+    /// Returns a session's facts once the store is certain that it can supply what is needed. A read that
+    /// memory may serve must call this through [`CacheGuard`](super::router::CacheGuard).
     fn open_session(&self, name: &str, _need: SessionRequirement) -> StoreResult<Option<SessionMetadata>> {
         self.session_metadata(name)
     }

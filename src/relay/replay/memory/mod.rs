@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::store::{
     ANY_TIME, ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep,
-    ScanItem, SessionBatch, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
+    ScanItem, SessionBatch, SessionMetadata, StoreResult,
 };
 use crate::relay::buffer::ScanOrder;
 use crate::relay::cursor::OwnerId;
@@ -23,8 +23,6 @@ pub(super) struct MemoryStore<'a> {
     /// Whether a read by arrival stands in for live delivery without a cursor. It then repeats an event that was
     /// published again, and names each session that has lost events.
     pub(super) replaces_live: bool,
-    /// Decides whether memory may serve a session.
-    pub(super) may_serve: &'a dyn Fn(&str, SessionRequirement) -> bool,
 }
 
 pub(super) fn session_metadata_from_entry(directory: &Directory, kept: &BufferOrTombstone<'_>) -> SessionMetadata {
@@ -56,10 +54,6 @@ impl EventStore for MemoryStore<'_> {
 
     fn session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
         Ok(self.directory.find_buffer_or_tombstone(name).map(|kept| session_metadata_from_entry(self.directory, &kept)))
-    }
-
-    fn open_session(&self, name: &str, need: SessionRequirement) -> StoreResult<Option<SessionMetadata>> {
-        if (self.may_serve)(name, need) { self.session_metadata(name) } else { Err(StoreUnavailable) }
     }
 
     fn visit_losses(
