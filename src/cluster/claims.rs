@@ -55,6 +55,14 @@ fn remove_from_index(index: &mut HolderIndex, name: &str, holder: ClaimHolder) {
     }
 }
 
+/// One connection's claim on one session.
+pub(super) struct ListedClaim<'a> {
+    pub(super) conn: ConnKey,
+    pub(super) session: &'a str,
+    pub(super) details: &'a ClaimDetails,
+    pub(super) restored: bool,
+}
+
 #[derive(Default)]
 pub(super) struct ClaimTable {
     by_holder: BTreeMap<ClaimHolder, HeldClaims>,
@@ -179,11 +187,15 @@ impl ClaimTable {
         choose_target(claimants, accepts).err().map(|(code, _)| code)
     }
 
-    /// Returns each claim's connection, session and details, and whether it is a restored one.
-    pub(super) fn all_claims(&self) -> impl Iterator<Item = (ConnKey, &str, &ClaimDetails, bool)> {
+    pub(super) fn all_claims(&self) -> impl Iterator<Item = ListedClaim<'_>> {
         self.by_holder.iter().flat_map(|(holder, held)| {
             let sessions = held.sessions.iter_by_age_from(0).map(|(_, session)| session);
-            sessions.map(|session| (holder.1, session, &held.details, held.sessions.get(session) == Some(&true)))
+            sessions.map(|session| ListedClaim {
+                conn: holder.1,
+                session,
+                details: &held.details,
+                restored: held.sessions.get(session) == Some(&true),
+            })
         })
     }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::{AfterWrite, ClusterNode};
 use crate::cluster::ClusterContext;
-use crate::cluster::claims::ClaimHolder;
+use crate::cluster::claims::{ClaimHolder, ListedClaim};
 use crate::cluster::record::{ClusterNote, ConnKey, RecordTopic};
 use crate::cluster::writer::StreamWriter;
 use crate::relay::lapsed_claims::ClientTag;
@@ -50,7 +50,7 @@ impl ClusterNode {
 
     /// Writes all claims of this relay again, for a relay that does not know them.
     pub(super) fn republish_own_claims(&mut self) {
-        for (conn, session, details, restored) in self.own_claims.all_claims() {
+        for ListedClaim { conn, session, details, restored } in self.own_claims.all_claims() {
             write_claim(&self.context, &mut self.writer, conn, session, ClaimChange::Begin { details, restored });
         }
     }

@@ -38,7 +38,7 @@ pub fn handle_frame(
         Content::Nothing | Content::Heartbeat => {}
         Content::Call(id) => forward_call(context, account, (device, from), id, text),
         Content::Reply { id, is_final, route } => {
-            return forward_reply(context, account, (device, from), (id, is_final, route), text);
+            return forward_reply(context, account, (device, from), id, is_final, route, text);
         }
         Content::Event => broadcast(context, account, from, text),
         Content::Alert(alert) => {
@@ -100,7 +100,9 @@ fn forward_reply(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     desktop: (DeviceId, Address),
-    (id, is_final, route): (CallId, bool, Option<RouteTag>),
+    id: CallId,
+    is_final: bool,
+    route: Option<RouteTag>,
     text: Vec<u8>,
 ) -> bool {
     let shared = context.shared();

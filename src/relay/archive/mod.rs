@@ -53,6 +53,23 @@ const LOG_INTERVAL_MS: u64 = 60_000;
 /// Sends a message to a core.
 pub(crate) type ArchivePost<'a> = dyn FnMut(CoreId, RelayMail) + 'a;
 
+/// A page that an owner has passed on to be read.
+#[derive(Debug)]
+struct QueuedRead {
+    owner: CoreId,
+    consumer_core: CoreId,
+    request: Box<PageRequest>,
+}
+
+/// An erasure whose client waits for the answer.
+#[derive(Debug)]
+struct WaitingErasure {
+    /// The round of scrubbing that covers it.
+    scrub_round: u64,
+    client: CoreId,
+    erasure: Box<EraseRequest>,
+}
+
 /// The state of the history thread. Times are times of day in milliseconds, which may jump in either direction.
 #[derive(Debug)]
 pub(crate) struct ArchiveWorker {
@@ -65,14 +82,12 @@ pub(crate) struct ArchiveWorker {
     requests: Receiver<(CoreId, ArchiveRequest)>,
     /// The request that ended the last wait.
     first: Option<(CoreId, ArchiveRequest)>,
-    /// The pages to read, each with its owner and its client's core.
-    reads: VecDeque<(CoreId, CoreId, Box<PageRequest>)>,
+    reads: VecDeque<QueuedRead>,
     /// The arrival number up to which the owners have been told to drop events.
     expired: u64,
     removal: RemovalStep,
     unlogged: [UnloggedRemoval; 3],
-    /// The erasures whose clients wait, each with the round of scrubbing that covers it and its client's core.
-    erasures: Vec<(u64, CoreId, Box<EraseRequest>)>,
+    erasures: Vec<WaitingErasure>,
     /// The bytes of new events, halved at every tick.
     recent_bytes: u64,
     writeback: Option<LogWriteback>,
@@ -177,14 +192,17 @@ impl ArchiveWorker {
         for (owner, request) in waiting {
             match request {
                 ArchiveRequest::Write(batch) => batches.push((owner, batch)),
-                ArchiveRequest::Read(consumer_core, request) => self.reads.push_back((owner, consumer_core, request)),
+                ArchiveRequest::Read(consumer_core, request) => {
+                    self.reads.push_back(QueuedRead { owner, consumer_core, request })
+                }
                 ArchiveRequest::Questions(more) => changes.extend(more),
                 ArchiveRequest::Erase(erasure) => {
                     self.write_batches(std::mem::take(&mut batches), now_ms, post);
                     self.begin_erasure(owner, erasure, post);
                 }
                 ArchiveRequest::ConfirmErasure(client, erasure) => {
-                    self.erasures.push((self.database.required_scrub_round(), client, erasure));
+                    let scrub_round = self.database.required_scrub_round();
+                    self.erasures.push(WaitingErasure { scrub_round, client, erasure });
                     self.resume_removal();
                 }
             }
@@ -200,7 +218,7 @@ impl ArchiveWorker {
         self.notify_owners_of_removal(post);
         self.shared.set_stored_sessions(self.database.session_count());
         for _ in 0..PAGES_PER_STEP {
-            let Some((owner, consumer_core, request)) = self.reads.pop_front() else { break };
+            let Some(QueuedRead { owner, consumer_core, request }) = self.reads.pop_front() else { break };
             self.read_page(owner, consumer_core, *request, now_ms, post);
         }
         let is_quiet = self.failed_ms.is_none() && now_ms.abs_diff(busy_ms) >= TICK_MS;

@@ -5,7 +5,7 @@
 
 use tracing::{error, info};
 
-use super::{ArchivePost, ArchiveWorker, should_log_error};
+use super::{ArchivePost, ArchiveWorker, WaitingErasure, should_log_error};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::RemovalReason;
 use crate::relay::mail::archive::ArchiveResponse;
@@ -75,7 +75,8 @@ impl ArchiveWorker {
             self.reply_to_erasures(self.erasures.len(), &Err(error.clone()), post);
             return self.report_write_result(Err(error), now_ms);
         }
-        let scrubbed = self.erasures.iter().take_while(|(round, ..)| self.database.has_scrubbed(*round)).count();
+        let scrubbed =
+            self.erasures.iter().take_while(|waiting| self.database.has_scrubbed(waiting.scrub_round)).count();
         if scrubbed > 0 || !self.database.is_erasing() {
             let result = self.database.finish_erasures();
             self.reply_to_erasures(scrubbed, &result, post);
@@ -84,7 +85,7 @@ impl ArchiveWorker {
 
     /// Answers the `count` erasures that have waited longest.
     fn reply_to_erasures(&mut self, count: usize, result: &HistoryResult<()>, post: &mut ArchivePost<'_>) {
-        for (_, client, mut erasure) in self.erasures.drain(..count) {
+        for WaitingErasure { client, mut erasure, .. } in self.erasures.drain(..count) {
             if let Err(error) = result {
                 mark_erasure_failed(&mut erasure, error);
                 if erasure.was_found {

@@ -26,6 +26,16 @@ struct HeldSession {
     bytes: usize,
 }
 
+/// Sorts sessions by principal, and then by tick.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FiledSession {
+    /// The principal's key.
+    key: u64,
+    /// The tick under which the session is filed.
+    filed: u64,
+    slot: u32,
+}
+
 /// The principals of one core's sessions, which are identified by their slots.
 #[derive(Debug)]
 pub(super) struct PrincipalSessions {
@@ -33,8 +43,7 @@ pub(super) struct PrincipalSessions {
     core: usize,
     cores: usize,
     sessions: Vec<Option<HeldSession>>,
-    /// The sessions by their principal's key, the tick under which they are filed, and their slot.
-    order: BTreeSet<(u64, u64, u32)>,
+    order: BTreeSet<FiledSession>,
     /// The heads' slots, by tick and key.
     heads: BTreeMap<(u64, u64), u32>,
     stages: StageLists,
@@ -94,7 +103,7 @@ impl PrincipalSessions {
             self.sessions.resize_with(index + 1, || None);
         }
         self.sessions[index] = Some(HeldSession { principal: Arc::clone(&principal), filed, bytes });
-        self.order.insert((principal.key(), filed, slot));
+        self.order.insert(FiledSession { key: principal.key(), filed, slot });
         self.publish_oldest_tick(&principal, recency);
         self.table.adjust_buffer_usage(&principal, 1, bytes as i64);
     }
@@ -120,13 +129,15 @@ impl PrincipalSessions {
     fn release(&mut self, slot: u32, recency: &RecencyList) {
         let Some(held) = self.sessions.get_mut(slot as usize).and_then(Option::take) else { return };
         self.table.adjust_buffer_usage(&held.principal, -1, -(held.bytes as i64));
-        self.order.remove(&(held.principal.key(), held.filed, slot));
+        self.order.remove(&FiledSession { key: held.principal.key(), filed: held.filed, slot });
         self.publish_oldest_tick(&held.principal, recency);
     }
 
     /// Returns a principal's sessions with the ticks under which they are filed, lowest first.
     fn sessions_by_tick(&self, key: u64) -> impl Iterator<Item = (u64, u32)> {
-        self.order.range((key, 0, 0)..=(key, u64::MAX, u32::MAX)).map(|&(_, filed, slot)| (filed, slot))
+        let first = FiledSession { key, filed: 0, slot: 0 };
+        let last = FiledSession { key, filed: u64::MAX, slot: u32::MAX };
+        self.order.range(first..=last).map(|session| (session.filed, session.slot))
     }
 
     /// Files a principal's sessions again until the first has its current tick, and publishes that tick.
@@ -135,8 +146,8 @@ impl PrincipalSessions {
         let head = loop {
             let head = self.sessions_by_tick(key).next();
             let Some((filed, slot)) = head.filter(|(filed, slot)| *filed != recency.tick(*slot)) else { break head };
-            self.order.remove(&(key, filed, slot));
-            self.order.insert((key, recency.tick(slot), slot));
+            self.order.remove(&FiledSession { key, filed, slot });
+            self.order.insert(FiledSession { key, filed: recency.tick(slot), slot });
             if let Some(held) = &mut self.sessions[slot as usize] {
                 held.filed = recency.tick(slot);
             }

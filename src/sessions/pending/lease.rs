@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use super::retry::RetryPolicy;
 use super::workers::WorkerId;
-use super::{AT_ONCE, Attempt, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms, SAME_ID_MAX};
+use super::{
+    AT_ONCE, Attempt, Deliveries, HashedKey, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms, SAME_ID_MAX,
+};
 use crate::base::time::Now;
 
 /// The properties of an event that its lease depends on.
@@ -109,7 +111,7 @@ impl Deliveries {
         entry.content = content;
         if entry.task == 0 && task != 0 {
             entry.task = task;
-            self.tasks.insert((task, key.subscription, key.sequence), ());
+            self.tasks.insert(HashedKey::new(task, key), ());
         }
         if entry.ack_timeout_ms() != ack_timeout_ms {
             let terms = RetryTerms::new(RetryPolicy { ack_timeout_ms, ..entry.policy() }, entry.nack().cloned());
@@ -169,8 +171,12 @@ impl Deliveries {
         let mut keys: Vec<_> =
             causation_id.into_iter().chain(task_id).flat_map(|id| self.keys_for_event_id(id)).collect();
         if let Some(hash) = task_id.map(task_hash) {
-            let named = self.tasks.iter_from((hash, 0, 0)).take_while(|(task, ())| task.0 == hash).take(SAME_ID_MAX);
-            keys.extend(named.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription }));
+            let named = self
+                .tasks
+                .iter_from(HashedKey::first(hash))
+                .take_while(|(task, ())| task.hash == hash)
+                .take(SAME_ID_MAX);
+            keys.extend(named.map(|(task, ())| task.key()));
         }
         let mut examined = keys.len();
         let mut is_held = false;

@@ -44,6 +44,29 @@ pub struct PendingKey {
     pub subscription: u32,
 }
 
+/// A [`PendingKey`] that sorts by the hash of an event id or a task id. It is flat, so that it takes 16 bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct HashedKey {
+    hash: u32,
+    subscription: u32,
+    sequence: u64,
+}
+
+impl HashedKey {
+    const fn new(hash: u32, key: PendingKey) -> Self {
+        Self { hash, subscription: key.subscription, sequence: key.sequence }
+    }
+
+    /// Returns the lowest key with this hash.
+    const fn first(hash: u32) -> Self {
+        Self { hash, subscription: 0, sequence: 0 }
+    }
+
+    const fn key(self) -> PendingKey {
+        PendingKey { sequence: self.sequence, subscription: self.subscription }
+    }
+}
+
 /// A consumer's rejection of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Nack {
@@ -171,10 +194,10 @@ pub struct Deliveries {
     /// By subscription and sequence; none of the inner maps is empty.
     subscriptions: BTreeMap<u32, DenseMap<u64, Pending>>,
     times: DenseMap<(Deadline, PendingKey), ()>,
-    /// Event id hash, subscription and sequence. Lookups also compare the id itself.
-    ids: DenseMap<(u32, u32, u64), ()>,
+    /// The deliveries by event id. Lookups also compare the id itself.
+    ids: DenseMap<HashedKey, ()>,
     /// Like `ids`, for the `task_id` of the deliveries that were sent.
-    tasks: DenseMap<(u32, u32, u64), ()>,
+    tasks: DenseMap<HashedKey, ()>,
     /// How many deliveries await an ack or wait out a backoff.
     active: usize,
     /// Keyed, so that no client can choose ids that collide.
@@ -360,9 +383,9 @@ impl Deliveries {
         }
         self.progress.extend_retention_for(&entry);
         self.queues.index_delivery(&mut self.fleet, key, &entry);
-        self.ids.insert((self.hash_event_id(&entry.event_id), key.subscription, key.sequence), ());
+        self.ids.insert(HashedKey::new(self.hash_event_id(&entry.event_id), key), ());
         if entry.task != 0 {
-            self.tasks.insert((entry.task, key.subscription, key.sequence), ());
+            self.tasks.insert(HashedKey::new(entry.task, key), ());
         }
         if entry.next_timer_at() != NEVER {
             self.times.insert((entry.next_timer_at(), key), ());
@@ -466,9 +489,9 @@ impl Deliveries {
             self.subscriptions.remove(&key.subscription);
         }
         self.times.remove((entry.next_timer_at(), key));
-        self.ids.remove((self.hash_event_id(&entry.event_id), key.subscription, key.sequence));
+        self.ids.remove(HashedKey::new(self.hash_event_id(&entry.event_id), key));
         if entry.task != 0 {
-            self.tasks.remove((entry.task, key.subscription, key.sequence));
+            self.tasks.remove(HashedKey::new(entry.task, key));
         }
         self.active -= usize::from(entry.fails_at != NEVER);
         self.queues.unindex_delivery(&mut self.fleet, key, &entry);
@@ -551,7 +574,11 @@ impl Deliveries {
     #[must_use]
     pub fn is_event_id_at_limit(&self, event_id: &str) -> bool {
         let hash = self.hash_event_id(event_id);
-        self.ids.iter_from((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash).nth(SAME_ID_MAX - 1).is_some()
+        self.ids
+            .iter_from(HashedKey::first(hash))
+            .take_while(move |(id, ())| id.hash == hash)
+            .nth(SAME_ID_MAX - 1)
+            .is_some()
     }
 
     /// Returns whether no delivery is pending.
@@ -579,8 +606,8 @@ impl Deliveries {
 
     fn keys_for_event_id(&self, event_id: &str) -> impl Iterator<Item = PendingKey> {
         let hash = self.hash_event_id(event_id);
-        let alike = self.ids.iter_from((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash);
-        let keys = alike.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription });
+        let alike = self.ids.iter_from(HashedKey::first(hash)).take_while(move |(id, ())| id.hash == hash);
+        let keys = alike.map(|(id, ())| id.key());
         keys.filter(move |&key| self.get(key).is_some_and(|entry| *entry.event_id == *event_id))
     }
 

@@ -292,7 +292,7 @@ fn an_ack_restarts_the_timeouts_of_later_deliveries_only() {
 #[test]
 fn pending_entry_stays_within_its_size_limit() {
     assert_eq!(size_of::<Pending>(), 80);
-    let places = size_of::<u64>() + size_of::<(Deadline, PendingKey)>() + size_of::<(u32, u32, u64)>();
+    let places = size_of::<u64>() + size_of::<(Deadline, PendingKey)>() + size_of::<HashedKey>();
     assert_eq!(places, 48);
     assert!(
         Pending::new("a", RetryPolicy::default(), None, 0).terms.is_none(),

@@ -14,8 +14,15 @@ use super::rows::{HistoryResult, read_u64_column};
 
 /// The most names that one step copies or deletes in each table.
 const STEP_NAMES: i64 = if cfg!(test) { 16 } else { 2048 };
-/// Each table of names with its key, and the lowest possible key.
-const NAME_TABLES: [(&str, &str, &str); 2] = [("name", "id", "0"), ("name_order", "name", "''")];
+struct NameTable {
+    table: &'static str,
+    key: &'static str,
+    /// The lowest possible key, as SQL.
+    lowest: &'static str,
+}
+
+const NAME_TABLES: [NameTable; 2] =
+    [NameTable { table: "name", key: "id", lowest: "0" }, NameTable { table: "name_order", key: "name", lowest: "''" }];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScrubStage {
@@ -83,7 +90,7 @@ impl HistoryDatabase {
 
     fn copy_names(&mut self) -> rusqlite::Result<()> {
         let mut is_complete = true;
-        for (table, key, lowest) in NAME_TABLES {
+        for NameTable { table, key, lowest } in NAME_TABLES {
             let last = format!("(SELECT max({key}) FROM new_{table})");
             let rest =
                 format!("{table} WHERE {key} >= coalesce({last}, {lowest}) AND {key} IS NOT {last} ORDER BY {key}");
@@ -93,7 +100,7 @@ impl HistoryDatabase {
             is_complete &= !self.connection.prepare(&format!("SELECT 1 FROM {rest}"))?.exists([])?;
         }
         if is_complete {
-            for (table, ..) in NAME_TABLES {
+            for NameTable { table, .. } in NAME_TABLES {
                 self.connection.execute(&format!("ALTER TABLE {table} RENAME TO old_{table}"), [])?;
                 self.connection.execute(&format!("ALTER TABLE new_{table} RENAME TO {table}"), [])?;
             }
@@ -104,7 +111,7 @@ impl HistoryDatabase {
 
     fn delete_old_names(&mut self) -> rusqlite::Result<()> {
         let mut deleted = 0;
-        for (table, key, _) in NAME_TABLES {
+        for NameTable { table, key, .. } in NAME_TABLES {
             let rest = format!("old_{table} ORDER BY {key}");
             let delete = format!("DELETE FROM old_{table} WHERE {key} IN (SELECT {key} FROM {rest} LIMIT ?1)");
             deleted += self.connection.execute(&delete, [self.next_name_batch_len(&rest)?])?;

@@ -503,20 +503,27 @@ const SAVED_RUN_BYTES_MIN: usize = if cfg!(test) { 3 } else { 256 };
 #[derive(Debug, Default)]
 struct ScanSlice {
     stop: usize,
-    /// Each run's start, the offset reached, and whether it contains escapes. There are few, because only whitespace, a
-    /// name, a colon and a value fit between two boundaries.
-    runs: Vec<(usize, usize, bool)>,
+    /// There are few, because only whitespace, a name, a colon and a value fit between two boundaries.
+    runs: Vec<SavedRun>,
+}
+
+#[derive(Debug)]
+struct SavedRun {
+    start: usize,
+    /// The offset that the scan has reached.
+    at: usize,
+    escaped: bool,
 }
 
 impl ScanSlice {
     /// Returns the offset reached in the run that begins at `start`, and whether it contains escapes.
     fn saved_progress(&self, start: usize) -> Option<(usize, bool)> {
-        self.runs.iter().find(|(begun, ..)| *begun == start).map(|(_, at, escaped)| (*at, *escaped))
+        self.runs.iter().find(|run| run.start == start).map(|run| (run.at, run.escaped))
     }
 
     fn save_progress(&mut self, start: usize, at: usize, escaped: bool) {
-        self.runs.retain(|(begun, ..)| *begun != start);
-        self.runs.push((start, at, escaped));
+        self.runs.retain(|run| run.start != start);
+        self.runs.push(SavedRun { start, at, escaped });
     }
 }
 
