@@ -318,8 +318,8 @@ impl<M: Mail> BoundEngine<M> {
         let mut ready = Vec::with_capacity(cores);
         for (core, (core_io, handovers)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
             let CoreIo { poll, listeners, mailbox } = core_io;
-            let (metrics, feature_metrics) =
-                (metrics.core(usize::from(core.0)), metrics.core_features(usize::from(core.0)));
+            let feature_metrics = metrics.core_features(usize::from(core.0));
+            let metrics = metrics.core(usize::from(core.0));
             let process = process.clone();
             let parts = CoreParts {
                 core,

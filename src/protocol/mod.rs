@@ -259,10 +259,10 @@
 //!   have stopped sending client input, each idle core announces that it will send no more events. After announcing
 //!   that it has stopped sending, a core may send only replies, with the `_reserved` methods of `Post`. A protocol that
 //!   expects a reply from another core must return false from `is_quiescent` until the reply arrives, or the reply may
-//!   be lost. "only replies may be sent after the end of a lane".
+//!   be lost.
 //! - When all cores have stopped sending messages, the engine calls [`Service::on_goodbye`] repeatedly, so that the
 //!   protocol can send its closing messages. The engine closes the remaining connections once `on_goodbye` returns
-//!   [`Work::Idle`]. `engine/drain::everybody_is_told`.
+//!   [`Work::Idle`]. `engine/drain::drain_delivers_accepted_events_and_then_closes_every_client`.
 //! - If a protocol never finishes its work, the shutdown times out. When a shutdown times out, queued data is lost and
 //!   `on_gone` is not called.
 //!

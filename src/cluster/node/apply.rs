@@ -68,7 +68,8 @@ impl ClusterNode {
             self.context.catalog().on_gap(first);
         }
         self.context.link.disordered.store(self.context.catalog().ordered_after(), Ordering::Release);
-        (self.view.first, self.view.origin) = (first, self.context.origin.get());
+        self.view.first = first;
+        self.view.origin = self.context.origin.get();
         self.send_timeline();
         self.cores.skip_to(first_arrival(self.view.base + first));
     }

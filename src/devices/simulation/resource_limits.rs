@@ -229,7 +229,8 @@ fn updates_that_do_not_fit_in_memory_are_counted_as_dropped() {
     // The first size reaches the account's share of the memory, and the second reaches the phone's share.
     for event_bytes in [100_000, 2_000] {
         let mut scenario = DeviceScenario::with_limits(|limits| {
-            (limits.event_bytes, limits.waiting_bytes_max) = (event_bytes, 10_000)
+            limits.event_bytes = event_bytes;
+            limits.waiting_bytes_max = 10_000;
         });
         let phone = flood_stalled_phone(&mut scenario);
         scenario.machine.socket(phone).unwrap().window = usize::MAX;

@@ -119,9 +119,13 @@ impl Replay {
                     }
                     // Dashboards send this at every load, which must not read a cluster's whole stream.
                     None if live && timeline.is_shared() => {
-                        (replay.unread, replay.all_sessions) = (watched, Some(PageSource::Memory))
+                        replay.unread = watched;
+                        replay.all_sessions = Some(PageSource::Memory);
                     }
-                    _ => (replay.unread, replay.all_sessions) = (watched, Some(PageSource::Any)),
+                    _ => {
+                        replay.unread = watched;
+                        replay.all_sessions = Some(PageSource::Any);
+                    }
                 }
             }
             SubscriptionStart::Positions(asked) => {

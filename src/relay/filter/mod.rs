@@ -234,8 +234,7 @@ impl Filter {
 
 impl NamePatterns {
     /// Puts the lists into canonical form.
-    fn new(exact: Vec<Arc<str>>, prefixes: Vec<Arc<str>>) -> Self {
-        let mut prefixes = prefixes;
+    fn new(exact: Vec<Arc<str>>, mut prefixes: Vec<Arc<str>>) -> Self {
         prefixes.sort_unstable();
         // After sorting, the strings that a prefix covers follow it directly.
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_ref()));

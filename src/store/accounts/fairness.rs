@@ -67,7 +67,7 @@ impl<T> FairQueue<T> {
         self.evict_expendable_first(weight_max, |_| true)
     }
 
-    /// Like [`evict_above`](Self::evict_if_over_limit), but removes the tenant's first expendable item, if it has one.
+    /// Like [`Self::evict_if_over_limit`], but removes the tenant's first expendable item, if it has one.
     pub(crate) fn evict_expendable_first(
         &mut self,
         weight_max: usize,

@@ -159,7 +159,7 @@ pub(super) const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS accounts_schema (ste
 pub(super) const SCHEMA_STEPS: &str = "SELECT count(*) FROM accounts_schema";
 pub(super) const SCHEMA_STEP: &str = "INSERT INTO accounts_schema VALUES ($1)";
 
-/// Puts the columns that `device_row` reads between two SQL fragments.
+/// Puts the columns that `read_device_row` reads between two SQL fragments.
 macro_rules! device {
     ($before:literal, $behind:literal) => {
         concat!(

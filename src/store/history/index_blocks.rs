@@ -149,7 +149,8 @@ impl HistoryDatabase {
         session: &StoredSession,
         mut places: Vec<IndexEntry>,
     ) -> rusqlite::Result<usize> {
-        let (session, is_disordered) = (session.id, session.is_disordered);
+        let is_disordered = session.is_disordered;
+        let session = session.id;
         places.sort_by_key(IndexEntry::key);
         let mut rest = &places[..];
         let mut written = 0;

@@ -288,7 +288,9 @@ impl HistoryDatabase {
                 disordered: number(3)?,
                 forgotten: number(4)?,
             };
-            (self.last_stored, self.tombstone_bytes, self.needs_scrub) = (number(6)?, number(7)?, row.get(8)?);
+            self.last_stored = number(6)?;
+            self.tombstone_bytes = number(7)?;
+            self.needs_scrub = row.get(8)?;
             number(5)
         })?;
         if self.bounds.removed > self.bounds.last || i64::try_from(self.bounds.last).is_err() {

@@ -361,7 +361,7 @@ fn cleanup_deletes_an_ended_session_and_shrinks_the_file() {
     while database.clean_up().unwrap() {}
     assert_eq!(scratch.count_rows("event"), 2520);
     database.apply_edits([Edit::EndSession(u64::MAX)].iter()).unwrap();
-    let slices = iter::from_fn(|| database.clean_up().unwrap().then_some(())).count();
+    let slices = iter::repeat_with(|| database.clean_up().unwrap()).take_while(|has_more| *has_more).count();
     assert!((3..50).contains(&slices), "{slices}");
     for (table, rows) in [("session", 2), ("subscription", 2), ("pending", 20), ("event", 20), ("event_tail", 2)] {
         assert_eq!(scratch.count_rows(table), rows, "{table}");

@@ -194,7 +194,10 @@ impl<'a> ContainerCursor<'a> {
             return None;
         }
         self.at = skip_white_space(bytes, self.at + 1);
-        (!matches!(bytes.get(self.at)?, b'}' | b']')).then_some(())
+        if matches!(bytes.get(self.at)?, b'}' | b']') {
+            return None;
+        }
+        Some(())
     }
 
     /// Returns the next value, and advances past it.

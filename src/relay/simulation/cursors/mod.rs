@@ -302,7 +302,8 @@ impl CursorWorld {
         if self.watchers[index].filter == ONE_SESSION && self.watchers[index].owed_from.is_some() {
             self.disconnect(index);
             let watcher = &mut self.watchers[index];
-            (watcher.filter, watcher.owed_from) = (0, Some(watcher.published_before_cursor));
+            watcher.filter = 0;
+            watcher.owed_from = Some(watcher.published_before_cursor);
         }
     }
 

@@ -121,7 +121,7 @@ impl World {
         }
         let held = self.store.query_strings("SELECT id FROM dead_letter");
         assert!(held.is_disjoint(&self.removed_letters), "a deleted dead letter is still there");
-        // The commit of an overflow's dead letter may fail. `check_accounted_for` covers the events that were accepted.
+        // The commit of an overflow's dead letter may fail. `check_accepted_events_stored` covers the events that were accepted.
         letters.retain(|id, row| {
             !held.contains(*id) && !acked.contains(&(&row.session, &row.event_id)) && !is_overflow(row)
         });
