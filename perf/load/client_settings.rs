@@ -37,18 +37,24 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
     let mut warnings = Vec::new();
     if is_default && let Some(other) = &other_relay {
         warnings.push(format!(
-            "AEP_URL names {other}, but the load goes to the default target {urls}, without the token from the \
-             environment; choose the relay with --target"
+            "AEP_URL names {other}, but the load goes to the default target {urls}; choose the relay with --target"
         ));
     } else if is_default && variable("AEP_URL").is_none() && variable("AEP_CONFIG").is_some() {
         warnings.push(format!("AEP_CONFIG is not read, so the load goes to {urls}; choose the relay with --target"));
     }
     let is_relay = matches!(common.kind, ServerKind::Aep | ServerKind::Reference);
+    let token = variable("AEP_TOKEN").and_then(|token| Some(text::trim(token.to_str()?).to_owned()));
+    let token_file = variable("AEP_TOKEN_FILE").filter(|_| is_relay);
     if let Some(path) = &common.token_file {
         common.token = Some(read_token(path).map_err(|error| Failure::Usage(format!("--token-file: {error}")))?);
-    } else if let Some(token) = variable("AEP_TOKEN").filter(|_| other_relay.is_none() || !is_default) {
-        common.token = token.to_str().map(|token| text::trim(token).to_owned());
-    } else if let Some(path) = variable("AEP_TOKEN_FILE").filter(|_| other_relay.is_none() && is_relay) {
+    } else if let Some(token) = token.filter(|token| !token.is_empty()) {
+        common.token = Some(token);
+        if token_file.is_some() {
+            warnings.push("AEP_TOKEN_FILE is ignored, because AEP_TOKEN is set".into());
+        }
+    } else if let Some(other) = other_relay.filter(|_| token_file.is_some()) {
+        warnings.push(format!("AEP_TOKEN_FILE is ignored, because AEP_URL names {other}; use --token-file"));
+    } else if let Some(path) = token_file {
         match read_token(Path::new(&path)) {
             Ok(token) => common.token = Some(token),
             Err(error) => warnings.push(format!("no token is sent, because AEP_TOKEN_FILE is unusable: {error}")),
@@ -93,10 +99,10 @@ mod tests {
     }
 
     #[test]
-    fn another_relay_in_the_environment_gets_a_warning_and_keeps_its_token() {
+    fn another_relay_in_aep_url_causes_a_warning_and_changes_neither_target_nor_token() {
         for url in ["https://relay.example", "http://127.0.0.1:8788", "unix:/run/relay", "http://ann:secret@h"] {
             let (target, token, warning) = outcome(&[], &[("AEP_URL", url), ("AEP_TOKEN", "t")]);
-            assert_eq!((target.as_str(), token), (RelayUrl::DEFAULT, None), "{url}");
+            assert_eq!((target.as_str(), token), (RelayUrl::DEFAULT, Some("t".into())), "{url}");
             assert!(warning.starts_with("AEP_URL names") && !warning.contains("secret"), "{warning}");
         }
     }
@@ -118,8 +124,17 @@ mod tests {
     }
 
     #[test]
+    fn the_token_variable_overrides_the_token_file_with_a_warning_unless_it_is_blank() {
+        let (_, token, warning) = outcome(&[], &[("AEP_TOKEN_FILE", "/missing"), ("AEP_TOKEN", "t")]);
+        assert_eq!(token.as_deref(), Some("t"));
+        assert_eq!(warning, "AEP_TOKEN_FILE is ignored, because AEP_TOKEN is set");
+        let (_, token, warning) = outcome(&[], &[("AEP_TOKEN_FILE", "/missing"), ("AEP_TOKEN", " ")]);
+        assert!(token.is_none() && warning.contains("unusable"), "{warning}");
+    }
+
+    #[test]
     fn an_explicit_target_gets_the_token_variable_whatever_else_is_set() {
-        for name in ["AEP_URL", "AEP_TOKEN_FILE", "AEP_CONFIG", "AEP_TLS_CA"] {
+        for name in ["AEP_URL", "AEP_CONFIG", "AEP_TLS_CA"] {
             let expected = ("http://h:1".into(), Some("a b".into()), String::new());
             assert_eq!(outcome(&["--target", "h:1"], &[(name, "/missing"), ("AEP_TOKEN", "a b")]), expected, "{name}");
         }

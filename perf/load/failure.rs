@@ -62,8 +62,7 @@ impl fmt::Display for Failure {
             }
             Self::Unreachable(address, error) => write!(f, "cannot connect to {address}: {error}"),
             Self::Unauthorized { request, with_token: false } => {
-                write!(f, "{request} was refused with 401: the server requires a token; pass --token-file, ")?;
-                f.write_str("or set AEP_TOKEN and pass --target")
+                write!(f, "{request} was refused with 401: the server requires a token; set AEP_TOKEN or --token-file")
             }
             Self::Unauthorized { request, with_token: true } => {
                 write!(f, "{request} was refused with 401: the token is wrong; check AEP_TOKEN or the token file")

@@ -85,6 +85,7 @@ fn a_server_crash_ends_the_search_and_reports_the_load_at_that_time() {
     let (status, report, stderr) = parse_output(child.wait_with_output().unwrap());
     assert_eq!(status, Some(2), "{stderr}{report:#}");
     assert!(stderr.contains("stopped answering at") && stderr.contains("the highest load that passed was"), "{stderr}");
+    assert_eq!(report["bottleneck"], "server", "{report:#}");
 }
 
 #[test]

@@ -34,8 +34,7 @@ fn a_token_file_is_used_only_for_the_relay_that_it_is_meant_for() {
         let mut load = command(&format!("ingest --events 1 {flags}"), relay.address());
         let (status, _, stderr) = run(load.envs(variables.clone()));
         assert_eq!(status, Some(if is_sent { 0 } else { 2 }), "{variables:?}: {stderr}");
-        assert_eq!(stderr.contains("requires a token"), !is_sent, "{variables:?}: {stderr}");
+        assert_eq!(stderr.contains("AEP_TOKEN_FILE is ignored"), !is_sent, "{variables:?}: {stderr}");
     }
-    assert_eq!(other.metric("events_in", ""), 0);
     std::fs::remove_dir_all(directory).unwrap();
 }

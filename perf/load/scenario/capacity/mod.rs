@@ -272,6 +272,8 @@ impl CapacitySearch<'_> {
                 report.notes.push(format!("the search ended at {}; {unconfirmed}", self.format_load(load)));
             }
             (SearchOutcome::ServerGone(load), _) => {
+                report.bottleneck =
+                    Some((Bottleneck::Server, "it, or a proxy in front of it, stopped answering".into()));
                 report.incomplete =
                     Some(format!("the server stopped answering at {}; {unconfirmed}", self.format_load(load)));
             }
