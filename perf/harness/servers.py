@@ -64,10 +64,12 @@ class Server:
 
 
 def prepare_process() -> None:
-    """Raise the limit on open files, and make SIGTERM unwind the stack so that the servers are stopped."""
+    """Raise the limit on open files, and make signals unwind the stack so that the servers are stopped."""
     _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
 
 
 def output(*command: str | Path, stdin: str = "") -> str:
