@@ -8,7 +8,7 @@
 //! listener.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -109,22 +109,12 @@ impl Drop for TailStream {
 
 /// Connects to this relay's client listener.
 fn connect(engine: &EngineHandle, address: &ListenAddress) -> io::Result<TcpStream> {
-    match address {
+    match address.clone().for_connecting() {
         // Bypass TLS, because the certificate may be invalid for a local address.
         _ if engine.uses_tls() => Ok(OwnedFd::from(engine.connect()?).into()),
-        ListenAddress::Inet(address) => TcpStream::connect_timeout(&wildcard_to_loopback(*address), IO_TIMEOUT),
+        ListenAddress::Inet(address) => TcpStream::connect_timeout(&address, IO_TIMEOUT),
         ListenAddress::Unix(path) => Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
     }
-}
-
-/// Replaces a wildcard address with the loopback address.
-fn wildcard_to_loopback(address: SocketAddr) -> SocketAddr {
-    let ip = match address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    SocketAddr::new(ip, address.port())
 }
 
 /// Requests the event stream and forwards its messages until the viewer or the relay closes.

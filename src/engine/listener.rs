@@ -13,7 +13,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
@@ -25,6 +25,7 @@ use mio::net::{TcpListener, TcpStream};
 use mio::unix::SourceFd;
 use mio::{Interest, Registry};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 use tracing::debug;
 
@@ -45,7 +46,8 @@ const RETRY: Duration = Duration::from_millis(100);
 /// Returns the bound address and one listener per core.
 pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
     match address {
-        ListenAddress::Inet(address) if is_linux() => bind_port_per_core(*address, cores),
+        ListenAddress::Inet(address) if is_linux() => bind_port_per_core(*address, cores)
+            .or_else(|error| bind_port_per_core(ipv4_fallback(*address, &error).ok_or(error)?, cores)),
         ListenAddress::Inet(address) => {
             let socket = bind_tcp(*address, false)?;
             socket.listen(BACKLOG)?;
@@ -53,6 +55,12 @@ pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenA
         }
         ListenAddress::Unix(path) => adopt_listener(&OwnedFd::from(listen_unix(path)?).into(), cores),
     }
+}
+
+/// Returns `0.0.0.0` in place of `::` if the kernel has no IPv6. Both then mean all of the machine's addresses.
+fn ipv4_fallback(address: SocketAddr, error: &io::Error) -> Option<SocketAddr> {
+    let lacks_ipv6 = Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT);
+    (lacks_ipv6 && address.ip() == Ipv6Addr::UNSPECIFIED).then(|| (Ipv4Addr::UNSPECIFIED, address.port()).into())
 }
 
 /// Listens on a Unix socket that only this user may connect to.
@@ -395,6 +403,14 @@ mod tests {
         let _client = std::net::TcpStream::connect(listeners[0].local_addr().unwrap()).unwrap();
         let (accepted, _) = listeners.remove(0).accept().unwrap();
         assert_eq!(socket2::SockRef::from(&accepted).tcp_user_timeout().unwrap(), Some(PEER_SILENCE_MAX));
+    }
+
+    #[test]
+    fn only_the_ipv6_wildcard_on_a_kernel_without_ipv6_falls_back_to_ipv4() {
+        let fallback = |address: &str, errno: Errno| ipv4_fallback(address.parse().unwrap(), &errno.into());
+        assert_eq!(fallback("[::]:8787", Errno::AFNOSUPPORT), Some(([0, 0, 0, 0], 8787).into()));
+        assert_eq!(fallback("[::1]:8787", Errno::AFNOSUPPORT), None);
+        assert_eq!(fallback("[::]:8787", Errno::ADDRINUSE), None);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use aep_relay::base::listen_address::ListenAddress;
 use serde_json::{Value, json};
 
 use crate::support::program::{expect_success, signal};
@@ -195,10 +196,14 @@ fn run_pods() {
             }
         }
     };
+    // The admin page's event tail and the commands that run in a pod connect to this address.
+    let local_address = || ListenAddress::Inet("[::]:8787".parse().unwrap()).for_connecting().to_string();
     check_addresses(&[POD_IPV4, POD_IPV6]);
+    assert_eq!(local_address(), "[::1]:8787");
     // Container runtimes set this in the pods of IPv4-only networks.
     fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1").unwrap();
     check_addresses(&[POD_IPV4]);
+    assert_eq!(local_address(), "127.0.0.1:8787");
     fs::remove_dir_all(&pod.root).unwrap();
 }
 
