@@ -212,7 +212,9 @@ impl LogReader {
         if logged.mode.is_tracked() {
             let skips =
                 open.viewers.get_mut(self.conn()).is_some_and(|attached| sequence < attached.skips_settled_below);
-            return !skips && !dispatch::is_queued(open, event);
+            // Only a work queue's task is readable before its commit, and that queue may have been cancelled since.
+            let is_task = open.deliveries.awaits_commit(sequence) || dispatch::is_queued(open, event);
+            return !skips && !is_task;
         }
         // The notice of an earlier timeout would make a client give up the session that it has just reopened.
         let is_timeout = matches!(event.kind(), "session.closed" | "session.error")

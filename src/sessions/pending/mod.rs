@@ -408,6 +408,11 @@ impl Deliveries {
         was_waiting
     }
 
+    /// Returns whether the event with this sequence waits for its commit.
+    pub(crate) fn awaits_commit(&self, sequence: u64) -> bool {
+        self.unstored.binary_search(&sequence).is_ok()
+    }
+
     /// Returns whether no event up to and including `sequence` waits for its commit.
     pub(crate) fn is_stored(&self, sequence: u64) -> bool {
         self.unstored.front().is_none_or(|first| sequence < *first)
